@@ -122,7 +122,7 @@ test-newest: .venv-newest/.all
 	$(NEWEST_PYTEST) -q --tier quick -n $(JOBS) --dist loadfile \
 	  tests/{calibration,cli,common,conformance,display,distributed,engines,integrations,models,perf,results,run} \
 	  tests/{prediction,strategies,training} \
-	  --ignore tests/conformance/test_specialized_strategies.py --ignore tests/models/test_shipped_traces.py \
+	  --ignore tests/conformance/test_specialized_strategies.py --ignore tests/simulator/models/test_shipped_traces.py \
 	  tests/user_scripts/fake_cuda tests/user_scripts/ranks/test_gpu_scripts.py
 
 # The oldest PyTorch runs the quick tests of the packages that use its private parts.

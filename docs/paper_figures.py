@@ -8,8 +8,8 @@ import re
 from mkdocs.structure.files import File
 from mkdocs.utils import get_relative_url
 
-from geartrain.display.rendering import render_svg
 from geartrain.papers.catalog import recorded_result, recorded_verdicts
+from geartrain.reports.rendering import render_svg
 
 MARKER = re.compile(r"<!-- (figure|gain): ([\w-]+) -->")
 

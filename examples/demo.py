@@ -10,7 +10,7 @@ import textwrap
 from pathlib import Path
 
 import geartrain as gt
-from geartrain.perf.cluster import load_cluster
+from geartrain.simulator.cluster import load_cluster
 
 OUT = Path("runs/demo")
 EXAMPLES = Path(__file__).parent

@@ -5,6 +5,8 @@ The public names are listed in `__init__.pyi` and imported on first use, so `imp
 
 import ast
 import os
+import sys
+import types
 
 import lazy_loader
 
@@ -25,4 +27,14 @@ def _public_names_by_module() -> dict[str, list[str]]:
     return names
 
 
+class _Package(types.ModuleType):
+    """Keeps `geartrain.train` and `geartrain.attach` functions when the modules of those names are imported."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in __all__ and isinstance(value, types.ModuleType):
+            return
+        super().__setattr__(name, value)
+
+
 __getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submod_attrs=_public_names_by_module())
+sys.modules[__name__].__class__ = _Package

@@ -51,7 +51,7 @@ def pytest_collection() -> Iterator[None]:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("emu"):
-        from tests.engines.emulated.support import emulation_skip_reason
+        from tests.simulator.emulated.support import emulation_skip_reason
 
         reason = emulation_skip_reason()
         if reason and os.environ.get("GEARTRAIN_TEST_EMU") == "must":
@@ -77,7 +77,7 @@ def no_trial(request: pytest.FixtureRequest) -> Iterator[None]:
     """Leave out the trial before `gt.train`, which takes longer than most tests. Other processes keep it."""
     with pytest.MonkeyPatch.context() as patches:
         if not request.node.get_closest_marker("trial"):
-            patches.setattr("geartrain.run.conformance.trial.TaskTrial.findings", lambda self: [])
+            patches.setattr("geartrain.tuning.conformance.trial.TaskTrial.findings", lambda self: [])
         yield
 
 

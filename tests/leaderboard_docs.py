@@ -1,6 +1,6 @@
 """Generates the leaderboard's page from its records."""
 
-from geartrain.display.number_format import format_number
+from geartrain.common.number_format import format_number
 from geartrain.papers.shared.leaderboard import jobs
 from geartrain.papers.shared.leaderboard.advice import TODAY_NAMES, cell_text
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard, mean_log_speedup, outcome

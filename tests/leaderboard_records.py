@@ -11,7 +11,7 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from geartrain.display.progress import make_progress
+from geartrain.common.progress_bar import make_progress
 from geartrain.papers.shared.leaderboard.jobs import JOBS, Job, PredictedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
 from geartrain.papers.shared.leaderboard.update import empty_record, run_job, save_job, what_changed

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.zoo.attention import SelfAttention
+from geartrain.tasks.models.attention import SelfAttention
 
 _ROPE_BASE = 10_000.0
 _RMS_NORM_EPS = 1e-6

@@ -19,7 +19,6 @@ from unittest.mock import patch
 
 from pydantic import BaseModel
 
-from geartrain.models.shipped_traces import TRACES_FOLDER, TRACES_SUFFIX
 from geartrain.papers.catalog import load_experiment, run_experiment
 from geartrain.papers.readme import paper_folder
 from geartrain.papers.result import Reproduction
@@ -34,11 +33,12 @@ from geartrain.papers.shared.fingerprint import (
     task_values,
 )
 from geartrain.papers.shared.lab import Lab
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.parsing import preset_files
-from geartrain.perf.compute.models import step_times
-from geartrain.perf.workload.spec import Workload
 from geartrain.run.arguments import resolve_workload
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.parsing import preset_files
+from geartrain.simulator.compute.models import step_times
+from geartrain.simulator.models.shipped_traces import TRACES_FOLDER, TRACES_SUFFIX
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
 from tests.conformance.cases import SPECIALIZED_TASKS

@@ -14,7 +14,7 @@ from filelock import FileLock, Timeout
 from pydantic import TypeAdapter
 
 from geartrain.common.output_files import write_files_atomically
-from geartrain.display.progress import make_progress
+from geartrain.common.progress_bar import make_progress
 from geartrain.papers.catalog import (
     find_paper,
     record_path,
@@ -26,7 +26,7 @@ from geartrain.papers.result import Reproduction
 from geartrain.papers.shared.fingerprint import changed_values
 from geartrain.papers.shared.lab import Lab
 from geartrain.papers.shared.saved_runs import saved_runs_folder
-from geartrain.perf.trace.run_files import pretty_json
+from geartrain.training.trace.run_files import pretty_json
 from tests import paper_docs, strategy_docs
 from tests.docs.pages import PAGES
 from tests.paper_fingerprints import run_short_form

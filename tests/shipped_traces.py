@@ -16,8 +16,8 @@ from importlib import metadata
 
 from pydantic import TypeAdapter
 
-from geartrain.models.presets import PRESETS
-from geartrain.models.shipped_traces import (
+from geartrain.simulator.models.presets import PRESETS
+from geartrain.simulator.models.shipped_traces import (
     INDEX_FILE,
     TRACES_FOLDER,
     TRACES_SUFFIX,
@@ -26,9 +26,13 @@ from geartrain.models.shipped_traces import (
     evaluate_polynomials,
     trace_key,
 )
-from geartrain.models.trace_cache import source_digest, workload_from_json, workload_to_json
-from geartrain.models.workload_options import parse_workload_spec, resolve_preset_options, resolve_workload_options
-from geartrain.models.workloads import fused_kernel_options
+from geartrain.simulator.models.trace_cache import source_digest, workload_from_json, workload_to_json
+from geartrain.simulator.models.workload_options import (
+    parse_workload_spec,
+    resolve_preset_options,
+    resolve_workload_options,
+)
+from geartrain.simulator.models.workloads import fused_kernel_options
 
 LIBRARIES = ("torch", "transformers", "peft")
 

@@ -6,7 +6,7 @@ from scipy import sparse
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.harness import StepRunner, run
 

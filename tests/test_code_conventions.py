@@ -71,7 +71,7 @@ def checked_files() -> list[Path]:
         PACKAGE / "common/torch_compat",
         PACKAGE / "user_scripts/fake_cuda",
         compat_tests / "test_private_api.py",
-        ROOT / "tests/engines/simulated/test_context.py",  # polls the default store, as scripts do
+        ROOT / "tests/simulator/simulated/test_context.py",  # polls the default store, as scripts do
         ROOT / "tests/user_scripts/memory/test_verdict.py",  # opens a snapshot in PyTorch's own viewer
         ROOT / "tests/user_scripts/fake_cuda/test_cuda_rules.py",  # float8 and int8 matmuls have no public name
     }

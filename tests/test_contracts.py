@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.distributed.compression.base import Codec
-from geartrain.distributed.exchange.aggregators import Aggregator
-from geartrain.distributed.exchange.base import Exchange
+from geartrain.comm.codecs.base import Codec
+from geartrain.comm.exchange.aggregators import Aggregator
+from geartrain.comm.exchange.base import Exchange
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker

@@ -21,11 +21,11 @@ import geartrain
 from geartrain.cli.app import app
 from geartrain.cli.catalog import describe_registered, split_into_files
 from geartrain.common import errors
-from geartrain.display.glossary import TERMS
-from geartrain.models.presets import PRESETS
-from geartrain.models.tasks.registry import TASKS
-from geartrain.perf.cluster import list_presets, load_cluster
+from geartrain.reports.glossary import TERMS
+from geartrain.simulator.cluster import list_presets, load_cluster
+from geartrain.simulator.models.presets import PRESETS
 from geartrain.strategies import STRATEGY_REGISTRY, parse_list
+from geartrain.tasks.registry import TASKS
 from geartrain.training import strategy_api
 from tests import paper_docs, strategy_docs
 from tests.docs import listings, package_picture, word_count
@@ -211,7 +211,7 @@ def test_architecture_names_every_file_from_train_to_the_loss(workdir):
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=1", "train.py"]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     on_stack = set(re.findall(f"^{re.escape(str(ROOT))}/geartrain/(.*)", output, flags=re.MULTILINE))
-    assert "run/train.py" in on_stack
+    assert "train.py" in on_stack
     assert on_stack <= set(re.findall(r"`([\w/]+\.py)`", PAGES["explanation/architecture.md"]))
 
 

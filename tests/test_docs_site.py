@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.results.test_browser import BROWSER, FLAGS
+from tests.reports.test_browser import BROWSER, FLAGS
 
 pytestmark = [
     pytest.mark.multi,

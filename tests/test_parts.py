@@ -119,7 +119,7 @@ for path in sorted(Path("geartrain").rglob("*.py")):
 @pytest.mark.multi
 @pytest.mark.timeout(600)
 def test_every_module_of_the_core_imports(run_core):
-    assert "geartrain.run.train" in run_core("-c", IMPORT_ALL).split()
+    assert "geartrain.train" in run_core("-c", IMPORT_ALL).split()
 
 
 @pytest.mark.extended

@@ -52,5 +52,5 @@ def test_import_loads_nothing_heavy():
 
 @pytest.mark.extended
 def test_api_function_is_not_shadowed_by_subpackage_import():
-    done = run("import geartrain, geartrain.prediction.analytical", "print(geartrain.predict.__module__)")
+    done = run("import geartrain, geartrain.simulator.prediction.analytical", "print(geartrain.predict.__module__)")
     assert done.stdout == "geartrain.planning.predict.predict\n", done.stderr

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tasks.workload_cache import cached_task_workload
+from geartrain.simulator.models.workload_cache import cached_task_workload
+from geartrain.tasks.registry import get_task
 
 SLOW = {"altair", "pandas", "scipy", "sklearn", "transformers"}
 """Modules that take from a tenth of what PyTorch itself takes to as much, and that few runs need."""

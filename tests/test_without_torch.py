@@ -130,7 +130,7 @@ def runs(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
         patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
-        patch.setattr("geartrain.models.trace_cache.MIN_TRACE_SECONDS", 0.0)
+        patch.setattr("geartrain.simulator.models.trace_cache.MIN_TRACE_SECONDS", 0.0)
         with_torch = {command: run_here(command) for command in commands}
         argv = [sys.executable, "-c", BLOCKED_RUN, FIRST_PLAN, *commands, *NEED_TORCH]
         done = subprocess.run(argv, capture_output=True, text=True)
@@ -173,4 +173,4 @@ def test_command_that_needs_torch_says_how_to_install_it(runs, command):
 def test_plan_imports_nothing_for_pages_files_and_logs(runs):
     _, actual = runs[FIRST_PLAN]
     assert actual["code"] == 0
-    assert not {"jinja2", "yaml", "tomlkit", "geartrain.perf.trace.rank_log"} & set(actual["modules"])
+    assert not {"jinja2", "yaml", "tomlkit", "geartrain.training.trace.rank_log"} & set(actual["modules"])

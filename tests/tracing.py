@@ -1,6 +1,6 @@
 """Traces a module as it is, without the options and the structure that `trace_model` adds."""
 
-from geartrain.models.tracing.tracer import meta_batch, trace_step
+from geartrain.simulator.models.tracing.tracer import meta_batch, trace_step
 
 
 def trace_workload(module, example_inputs, loss_fn, **settings):

@@ -6,7 +6,7 @@
 Each log begins with its script. The only edit is a shorter validation, which is not timed. The tokens are random. The
 measured time is the median of the early steps, since later ones have longer attention windows.
 
-The constants for compiled code in `geartrain.perf.graph.framework_overhead` were chosen on the records marked "fit".
+The constants for compiled code in `geartrain.simulator.graph.framework_overhead` were chosen on the records marked "fit".
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
+from geartrain.user_scripts.result import ScriptRun
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from geartrain.user_scripts.result import ScriptRun
 
 FIT = (
     "track_1_short/2024-10-18_PyTorch25/d4bfb25f",

@@ -1,6 +1,6 @@
 """Build the bundled device profiles from published measurements.
 
-    python -m benchmarks.accuracy.device_profiles      writes geartrain/perf/compute/profiles/*.json
+    python -m benchmarks.accuracy.device_profiles      writes geartrain/simulator/compute/profiles/*.json
 
     products         2 m n k / rate * (1 + e/m) (1 + e/n) (1 + e/k)      rate = SHARE * peak,  e = 2 rate / memory rate:
                                                                          arithmetic, and moving all three matrices
@@ -21,10 +21,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import get_args
 
-from geartrain.perf.cluster import load_device
-from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
-from geartrain.perf.compute.kernel_classes import COMPUTE_BOUND, KernelClass
-from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
+from geartrain.simulator.cluster import load_device
+from geartrain.simulator.compute.device_profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
+from geartrain.simulator.compute.kernel_classes import COMPUTE_BOUND, KernelClass
+from geartrain.simulator.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 
 SHARE = 0.658
 HALF = 1000.0

@@ -30,21 +30,21 @@ import torch
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from benchmarks.common.timing import format_ms
-from geartrain.calibration.cpu_load import IdleHostWaiter
-from geartrain.calibration.host_contention import ContentionBenchmark, fit_contention
-from geartrain.calibration.kernel_benchmark import measure_device_profile
-from geartrain.calibration.op_timing import measure_op_timing_table
-from geartrain.distributed.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
-from geartrain.engines.real.engine import RealEngine
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster import local_cluster
-from geartrain.perf.cluster.measurements import Measurements
-from geartrain.perf.compute.device_profile import DeviceProfile, ProfiledCompute
-from geartrain.perf.compute.models import ComputeModel, MeasuredCompute
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.calibration.cpu_load import IdleHostWaiter
+from geartrain.simulator.calibration.host_contention import ContentionBenchmark, fit_contention
+from geartrain.simulator.calibration.kernel_benchmark import measure_device_profile
+from geartrain.simulator.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
+from geartrain.simulator.calibration.op_timing import measure_op_timing_table
+from geartrain.simulator.cluster import local_cluster
+from geartrain.simulator.cluster.measurements import Measurements
+from geartrain.simulator.compute.device_profile import DeviceProfile, ProfiledCompute
+from geartrain.simulator.compute.models import ComputeModel, MeasuredCompute
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
+from geartrain.tasks.registry import get_task
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer

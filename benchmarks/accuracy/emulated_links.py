@@ -15,10 +15,10 @@ import torch.distributed as dist
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import emulated_star
 from benchmarks.common.timing import format_ms, slowest_worker_seconds, time_after_barriers
-from geartrain.distributed.collectives.ring import ring_all_reduce
-from geartrain.engines.emulated.engine import EmulatedEngine
-from geartrain.perf.cluster import LinkSpec
-from geartrain.perf.comm.collectives import plan_collective
+from geartrain.comm.collectives.ring import ring_all_reduce
+from geartrain.simulator.cluster import LinkSpec
+from geartrain.simulator.emulated.engine import EmulatedEngine
+from geartrain.simulator.network.collectives import plan_collective
 from geartrain.training.core.context import Context
 
 REPEATS = 5

@@ -11,7 +11,7 @@ from statistics import median
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import format_ms
-from geartrain.perf.cluster import Cluster, LinkSpec, NodeGroup, Star
+from geartrain.simulator.cluster import Cluster, LinkSpec, NodeGroup, Star
 
 TASK = "digits:hidden_size=1536"  # 3.2 MB of gradients
 WORKERS = 4

@@ -30,16 +30,16 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from benchmarks.common.results import Header, Outputs
-from geartrain.perf.cluster import Device, bus_bandwidth_factor, load_device, typical_cluster
-from geartrain.perf.cluster.nccl_efficiency import NCCL_EFFICIENCY_FILE, CollectiveEfficiency
-from geartrain.perf.compute.kernel_efficiency import (
+from geartrain.simulator.cluster import Device, bus_bandwidth_factor, load_device, typical_cluster
+from geartrain.simulator.cluster.nccl_efficiency import NCCL_EFFICIENCY_FILE, CollectiveEfficiency
+from geartrain.simulator.compute.kernel_efficiency import (
     KERNEL_EFFICIENCY_FILE,
     MEASURED_HEAD_DIM,
     AttentionEfficiency,
     MatmulEfficiency,
     PeakDeviceThroughput,
 )
-from geartrain.perf.compute.matmul_dims import MatmulDims
+from geartrain.simulator.compute.matmul_dims import MatmulDims
 
 PRESET_BY_TABLE_NAME = {
     "a100_sxm": "a100-sxm4-80gb",

@@ -32,10 +32,10 @@ from benchmarks.accuracy.run_tables.scores import (
     rows_with_reliable_measurements,
 )
 from benchmarks.common.results import File, Header
-from geartrain.perf.graph.framework_profiles import FRAMEWORKS_DIR, FrameworkTiming
-from geartrain.prediction.analytical import estimate_step_cost, predict
-from geartrain.prediction.error_range import has_experts
-from geartrain.prediction.metrics import memory_pressure_overhead, overlap_overhead
+from geartrain.simulator.graph.framework_profiles import FRAMEWORKS_DIR, FrameworkTiming
+from geartrain.simulator.prediction.analytical import estimate_step_cost, predict
+from geartrain.simulator.prediction.error_range import has_experts
+from geartrain.simulator.prediction.metrics import memory_pressure_overhead, overlap_overhead
 
 DEFAULT_TIMING = asdict(FrameworkTiming())
 PRIOR_LOG_STDDEV = {

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from geartrain.common.units import format_size
-from geartrain.engines.real.engine import RealEngine
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.perf.memory import total_bytes
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.memory import total_bytes
+from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
+from geartrain.tasks.registry import get_task
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer

@@ -18,10 +18,6 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import torch
-
-from benchmarks.common.results import File, Header, Outputs
-from geartrain.common.torch_compat import DispatchMode
-from geartrain.common.torch_compat.introspection import operator_database
 from geartrain.user_scripts.cuda_streams import GpuTimeline
 from geartrain.user_scripts.fake_cuda import FakeGpuSpec, install
 from geartrain.user_scripts.fake_cuda.operator_dtypes import (
@@ -30,6 +26,10 @@ from geartrain.user_scripts.fake_cuda.operator_dtypes import (
     deciding_dtype,
     table_key,
 )
+
+from benchmarks.common.results import File, Header, Outputs
+from geartrain.common.torch_compat import DispatchMode
+from geartrain.common.torch_compat.introspection import operator_database
 
 T = TypeVar("T")
 

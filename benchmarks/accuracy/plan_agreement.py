@@ -10,9 +10,9 @@ from pathlib import Path
 import geartrain as gt
 from benchmarks.common.results import Header
 from geartrain.common.errors import GeartrainError
-from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
-from geartrain.perf.cluster import typical_cluster
 from geartrain.planning.predict.what_if import with_cluster_value
+from geartrain.simulator.cluster import typical_cluster
+from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 
 SCRIPT = Path(__file__).with_name("trainer_job.py")
 TOKENS_PER_STEP = 8192

@@ -30,11 +30,11 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint  # imported once here instead of in every rank
 import torch.distributed.fsdp
+from geartrain.user_scripts.ranks.run import simulate_script
 
 from geartrain.common.errors import GeartrainError
-from geartrain.engines.launch.loopback import default_to_loopback
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.user_scripts.ranks.run import simulate_script
+from geartrain.runtime.launch.loopback import default_to_loopback
+from geartrain.simulator.cluster.files import load_cluster
 
 GPUS_BY_FILE = {
     "test_cuda.py": 2,

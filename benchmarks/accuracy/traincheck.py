@@ -11,9 +11,10 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from geartrain.user_scripts.check.report import ScriptCheckReport
+
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from geartrain.user_scripts.check.report import ScriptCheckReport
 
 FOLDER = Path(__file__).with_name("silent_errors")
 

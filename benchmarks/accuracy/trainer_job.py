@@ -6,7 +6,7 @@ import peft
 import torch
 import transformers
 
-from geartrain.models.tracing.lora import unadaptable_layers
+from geartrain.simulator.models.tracing.lora import unadaptable_layers
 
 
 def main(folder, tuning, batch, seq_len):

@@ -33,8 +33,8 @@ from benchmarks.accuracy.run_tables.predictions import predict_rows, sort_for_ca
 from benchmarks.accuracy.run_tables.scores import ALL_SOURCES, accuracy_by_data_source, rows_with_reliable_measurements
 from benchmarks.common.results import Header
 from geartrain.common.errors import GeartrainError
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.error_range import ERROR_WIDTHS_FILE, CauseWeights, CauseWidth, error_range
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.error_range import ERROR_WIDTHS_FILE, CauseWeights, CauseWidth, error_range
 
 COVERAGE = 0.8
 PRIOR_WIDTH = 0.2

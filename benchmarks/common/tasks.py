@@ -11,12 +11,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.tasks.character_lm import CharacterLMTask
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.models.zoo.resnet import resnet18
-from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
-from geartrain.perf.cluster.files import parse_cluster
+from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.simulator.cluster.files import parse_cluster
+from geartrain.tasks.character_lm import CharacterLMTask
+from geartrain.tasks.digits import Digits
+from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
+from geartrain.tasks.models.resnet import resnet18
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task

@@ -11,10 +11,10 @@ from typing import Any
 import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.common.metric_names import is_lower_better
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.strategy_api import Context
 from geartrain.training.trainer import Trainer, WorkerResult
 
@@ -54,7 +54,7 @@ def _final_objective(trainer: Trainer, workers: int) -> float:
     """Return the main metric after training, negated if higher is better, or infinity if training diverges."""
 
     def train_untimed(ctx: Context) -> WorkerResult | None:
-        with uncharged():
+        with untimed():
             return trainer(ctx)
 
     try:

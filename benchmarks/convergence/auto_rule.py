@@ -12,14 +12,14 @@ import math
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.convergence.choice_jobs import MODELS, Model, clusters
 from geartrain.common.errors import NonFiniteLossError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.registry import get_task
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.strategies.auto.rule import STEP_FACTORS
+from geartrain.tasks.registry import get_task
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.strategy_api import Context
 from geartrain.training.trainer import Trainer, WorkerResult
+from geartrain.tuning.auto.rule import STEP_FACTORS
 
 SAVED_RUNS = ROOT / "build/auto-rule.json"
 FITTED_MODELS = ("CNN", "transformer")
@@ -51,7 +51,7 @@ def train_to_target(model: Model, strategy: str, max_steps: int) -> float:
     )
 
     def train_untimed(ctx: Context) -> WorkerResult | None:
-        with uncharged():
+        with untimed():
             return trainer(ctx)
 
     try:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from benchmarks.common.results import ROOT, Header, Outputs
-from geartrain.models.workloads import get_workload
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.files import load_cluster
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import plan
 from geartrain.planning.types import PlanRequest
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.models.workloads import get_workload
 from geartrain.strategies import parse
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.common.results import ROOT
 from benchmarks.common.tasks import cpu_cluster
-from geartrain.perf.cluster import Cluster
+from geartrain.simulator.cluster import Cluster
 
 _PYTHON_DOCS = Path("/usr/share/doc/python3.11/html/_sources")
 _LORA_TEXTS = ROOT / "build/choice"

@@ -18,11 +18,11 @@ from typing import Any
 import geartrain as gt
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.convergence.choice_jobs import MODELS, Model, clusters, write_lora_texts
-from geartrain.display.progress import ProgressUpdate
-from geartrain.perf.trace.progress import NullProgress
-from geartrain.run.compare.compare import build_grid
-from geartrain.run.compare.runner import run_grid
+from geartrain.common.progress_bar import ProgressUpdate
+from geartrain.common.progress_reporter import NullProgress
 from geartrain.run.options import RunOptions
+from geartrain.tuning.compare.compare import build_grid
+from geartrain.tuning.compare.runner import run_grid
 
 SAVED = ROOT / "build/choice"
 SEARCH_SEEDS = (1, 2, 3)

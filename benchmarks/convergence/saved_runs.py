@@ -13,11 +13,11 @@ from dataclasses import asdict, dataclass, replace
 import geartrain as gt
 from benchmarks.common.results import ROOT
 from benchmarks.common.tasks import cpu_cluster
-from geartrain.models.tasks.registry import get_task
-from geartrain.perf.trace.progress import NullProgress
-from geartrain.run.compare.compare import build_grid
-from geartrain.run.compare.runner import run_grid
+from geartrain.common.progress_reporter import NullProgress
 from geartrain.run.options import RunOptions
+from geartrain.tasks.registry import get_task
+from geartrain.tuning.compare.compare import build_grid
+from geartrain.tuning.compare.runner import run_grid
 
 SAVED_RUNS = ROOT / "build/convergence-runs.jsonl"
 EVALUATE_EVERY = 100

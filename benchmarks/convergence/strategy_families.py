@@ -19,8 +19,8 @@ from benchmarks.common.results import File, Header, Outputs
 from benchmarks.common.tasks import cpu_cluster
 from benchmarks.common.tuning import best_rate
 from benchmarks.convergence.saved_runs import EVALUATE_EVERY, Outcome, Setup, train
-from geartrain.display.charts import COLORS, PALETTE
-from geartrain.display.rendering import render_svg
+from geartrain.reports.charts import COLORS, PALETTE
+from geartrain.reports.rendering import render_svg
 from geartrain.strategies import parse
 
 WORKERS = 4

@@ -26,9 +26,9 @@ import psutil
 from pyroute2 import IPRoute
 from torch.distributed.run import main as torchrun
 
-from geartrain.engines.emulated.namespaces import create_netns, enter_netns, in_netns, set_hostname
-from geartrain.engines.launch.local_launcher import PRELOADED_MODULES, PRELOADED_TRAINING_MODULES
-from geartrain.engines.launch.loopback import create_server_store
+from geartrain.runtime.launch.local_launcher import PRELOADED_MODULES, PRELOADED_TRAINING_MODULES
+from geartrain.runtime.launch.loopback import create_server_store
+from geartrain.simulator.emulated.namespaces import create_netns, enter_netns, in_netns, set_hostname
 
 RENDEZVOUS_ADDRESS = "10.77.0.254"
 RENDEZVOUS_PORT = 29400
@@ -36,10 +36,10 @@ RENDEZVOUS_PORT = 29400
 
 _COMMAND_MODULES = (
     "geartrain.cli.app",
-    "geartrain.engines.real.launched",
-    "geartrain.run.train",
+    "geartrain.runtime.real.launched",
+    "geartrain.train",
     "geartrain.training.checkpoint.dcp",
-    "geartrain.distributed.parallel.layout.worker",
+    "geartrain.strategies.model_parallel.execution.worker",
     "torch.distributed.pipelining",
 )
 

@@ -20,7 +20,7 @@ from typing import Any
 from pyroute2 import IPRoute
 
 from benchmarks.faults.hosts import RENDEZVOUS_ADDRESS, Host, append_output_to, reap, send_signal
-from geartrain.engines.real.quorum.lighthouse import import_torchft
+from geartrain.runtime.quorum.lighthouse import import_torchft
 
 LIGHTHOUSE = f"{RENDEZVOUS_ADDRESS}:29510"
 WORKER = Path(__file__).with_name("quorum_worker.py")

@@ -28,7 +28,7 @@ def begin() -> dict[str, Any]:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     append_output_to(Path(os.environ["CHAOS_FOLDER"], socket.gethostname()))
     logging.basicConfig(format="%(asctime)s %(message)s", force=True)
-    logging.getLogger("geartrain.engines.real.quorum").setLevel(logging.INFO)
+    logging.getLogger("geartrain.runtime.quorum").setLevel(logging.INFO)
     return json.loads(os.environ["CHAOS_OPTIONS"])
 
 

@@ -10,8 +10,8 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.local_sgd import DiLoCo
 
 from benchmarks.faults.quorum_worker import begin, build_model, log_step, loss
-from geartrain.engines.launch.loopback import create_server_store
-from geartrain.engines.real.quorum.links import SILENCE_SECONDS
+from geartrain.runtime.launch.loopback import create_server_store
+from geartrain.runtime.quorum.links import SILENCE_SECONDS
 
 # As long as we wait for a silent peer. With torchft's default of a minute, each freeze could cost that.
 TIMEOUT = timedelta(seconds=SILENCE_SECONDS)

@@ -7,8 +7,8 @@ import altair as alt
 import geartrain as gt
 from benchmarks.common.results import ROOT, File, Outputs
 from geartrain.common.units import format_memory, format_time
-from geartrain.display.charts import COLORS, PALETTE
-from geartrain.display.rendering import render_svg
+from geartrain.reports.charts import COLORS, PALETTE
+from geartrain.reports.rendering import render_svg
 
 FONT_SIZE = 15
 HEIGHT = 210

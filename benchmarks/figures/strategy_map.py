@@ -8,11 +8,11 @@ from dataclasses import replace
 import altair as alt
 
 from benchmarks.common.results import File, Outputs
-from geartrain.display.rendering import render_svg
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.lab import FullSizeJob
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.tuning import best_exact, step_time, tune
+from geartrain.reports.rendering import render_svg
 
 WORKERS = 8
 BANDWIDTHS = ("100 Mbit/s", "1 Gbit/s", "10 Gbit/s", "100 Gbit/s")

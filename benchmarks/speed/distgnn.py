@@ -9,11 +9,11 @@ from torch.nn import functional as F
 import geartrain as gt
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms, median_time
-from geartrain.engines.real.engine import RealEngine
-from geartrain.models.tasks.registry import get_task
 from geartrain.papers.distgnn.partition import partition_graph
 from geartrain.papers.shared.graph.networks import import_graph_library
-from geartrain.perf.cluster import load_cluster
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
+from geartrain.tasks.registry import get_task
 from geartrain.training.task.pickling import CloudpickleMixin
 
 

@@ -11,10 +11,11 @@ from functools import partial
 from pathlib import Path
 from unittest import mock
 
+from geartrain.user_scripts.ranks.operator_recorder import OperatorRecorder
+
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
-from geartrain.user_scripts.ranks.operator_recorder import OperatorRecorder
 
 SCRIPT = """
 import sys

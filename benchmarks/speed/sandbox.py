@@ -12,10 +12,11 @@ import time
 from contextlib import chdir
 from pathlib import Path
 
+from geartrain.user_scripts.sandbox.session import BACKEND_VARIABLE, open_sandbox
+
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import children_cpu_seconds
-from geartrain.engines.launch.child_processes import temporary_environ
-from geartrain.user_scripts.sandbox.session import BACKEND_VARIABLE, open_sandbox
+from geartrain.runtime.launch.child_processes import temporary_environ
 
 SCRIPT = Path(__file__).with_name("checked_script.py")
 BACKENDS = ("overlay", "landlock")

@@ -11,25 +11,25 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from geartrain.user_scripts.ranks.run import simulate_script
 
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.workloads import get_workload
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, Roofline
 from geartrain.planning.predict.predict import PredictOptions
 from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.planning.sweep.axis import parse_sweep_axis
 from geartrain.planning.sweep.runner import run_sweep
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from geartrain.training.core.context import Context
 from geartrain.training.trainer import Trainer
-from geartrain.user_scripts.ranks.run import simulate_script
 
 BATCH = 32
 STRATEGIES = ("ddp", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
@@ -39,7 +39,7 @@ SCRIPT = """
 import sys
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from geartrain.models.tasks.digits import Digits
+from geartrain.tasks.digits import Digits
 
 dist.init_process_group("gloo")
 rank, size, task = dist.get_rank(), dist.get_world_size(), Digits()

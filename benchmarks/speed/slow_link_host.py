@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import geartrain as gt
 from benchmarks.convergence.choice_jobs import MODELS
-from geartrain.models.tasks.registry import get_task
+from geartrain.tasks.registry import get_task
 from geartrain.training.task.evaluation import evaluate_metrics
 
 LORA = MODELS["LoRA"]

@@ -14,12 +14,12 @@ from sklearn.linear_model import SGDClassifier
 import geartrain as gt
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms, time_call
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.trainer import Trainer
 

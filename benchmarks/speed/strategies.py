@@ -22,8 +22,8 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import format_ms
 from geartrain.common.torch_compat import add_group_to_world
-from geartrain.engines.real.engine import RealEngine
-from geartrain.perf.cluster import load_cluster
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.core.optimizer_step import optimizer_state_by_name
 from geartrain.training.strategy_api import Context, Worker

@@ -14,11 +14,11 @@ import torch.distributed as dist
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import emulated_star
 from benchmarks.common.timing import format_ms, slowest_worker_seconds, time_after_barriers
-from geartrain.distributed.collectives.ring import ring_all_reduce
-from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.comm.collectives.ring import ring_all_reduce
 from geartrain.papers.switchml.method import SwitchML
 from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
-from geartrain.perf.cluster import LinkSpec, Placement, ServicePlacement
+from geartrain.simulator.cluster import LinkSpec, Placement, ServicePlacement
+from geartrain.simulator.emulated.engine import EmulatedEngine
 from geartrain.training.core.context import Context
 
 SWITCH = (ServicePlacement("switch", "switch"),)

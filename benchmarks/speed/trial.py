@@ -15,8 +15,8 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from geartrain.engines.simulated.host_gpus import can_use_torch_after_fork
-from geartrain.run.conformance import trial
+from geartrain.simulator.simulated.host_gpus import can_use_torch_after_fork
+from geartrain.tuning.conformance import trial
 
 
 def _cpu_seconds() -> float:

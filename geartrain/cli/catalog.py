@@ -103,8 +103,8 @@ def find_strategy_description(text: str) -> dict[str, Any]:
 def describe_registered() -> Catalog:
     """Describe all registered strategies and tasks from their classes. This imports PyTorch."""
     from geartrain.cli.strategy_description import describe_strategy
-    from geartrain.models.tasks.registry import TASKS
     from geartrain.strategies.registry import STRATEGY_ALIASES, STRATEGY_REGISTRY
+    from geartrain.tasks.registry import TASKS
     from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
 
     return Catalog(

@@ -7,7 +7,7 @@ from typing import Any
 
 from geartrain.cli.output import print_json, print_text
 from geartrain.common.terminal_text import format_two_column_entry
-from geartrain.perf.cluster import (
+from geartrain.simulator.cluster import (
     Cluster,
     Device,
     Measurements,
@@ -16,7 +16,7 @@ from geartrain.perf.cluster import (
     load_cluster,
     load_device,
 )
-from geartrain.perf.cluster.device import device_names
+from geartrain.simulator.cluster.device import device_names
 
 _METADATA_FIELDS = ("name", "summary", "source", "origins", "measured", "batch_split")
 _IDENTIFIER_FIELDS = ("name", "kind", "source", "node", "direction", "bidirectional")  # labels, not constants

@@ -173,7 +173,7 @@ def run_and_report(
     Under a launcher, all processes call `command`, but only the first prints the result. An error appears once in each
     output. All return the first one's code, because a launcher restarts a host only if its own processes fail.
     """
-    from geartrain.engines.launch.launch import join_launch  # imports PyTorch
+    from geartrain.runtime.launch.launch import join_launch  # imports PyTorch
 
     if as_json:  # what the task or a library prints must not corrupt the JSON
         command = output_to_stderr()(command)
@@ -198,7 +198,7 @@ def run_and_report(
 
 def reject_engine_under_launcher(engine: str) -> None:
     """Raise `ConfigurationError` if several launched processes would each simulate or emulate the whole run."""
-    from geartrain.engines.launch.launch import current_launch  # imports PyTorch
+    from geartrain.runtime.launch.launch import current_launch  # imports PyTorch
 
     if engine != "real" and current_launch().size > 1:
         raise ConfigurationError(

@@ -8,8 +8,8 @@ from typing import Any
 from geartrain.cli.catalog import load_catalog
 from geartrain.cli.output import print_json, print_text
 from geartrain.common.errors import UnknownNameError
+from geartrain.common.number_format import format_count
 from geartrain.common.terminal_text import format_two_column_entry
-from geartrain.display.number_format import format_count
 
 TableRow = dict[str, str]
 
@@ -30,14 +30,14 @@ def strategy_rows() -> list[TableRow]:
 
 def cluster_rows() -> list[TableRow]:
     """Return one row per cluster preset."""
-    from geartrain.perf.cluster import list_presets
+    from geartrain.simulator.cluster import list_presets
 
     return [_make_table_row(*preset) for preset in list_presets()]
 
 
 def gpu_rows() -> list[TableRow]:
     """Return one row per device preset, from the least memory to the most."""
-    from geartrain.perf.cluster import list_devices, load_device
+    from geartrain.simulator.cluster import list_devices, load_device
 
     devices = sorted(list_devices(), key=lambda device: load_device(device.name).memory)
     return [_make_table_row(*device) for device in devices]
@@ -50,9 +50,9 @@ def task_rows() -> list[TableRow]:
 
 def workload_rows() -> list[TableRow]:
     """Return one row per workload preset and known Hugging Face model, without tracing any."""
-    from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS
-    from geartrain.models.shipped_traces import preset_metadata
-    from geartrain.models.workloads import HF_PREFIX
+    from geartrain.simulator.models.hf_builtin_configs import KNOWN_CONFIGS
+    from geartrain.simulator.models.shipped_traces import preset_metadata
+    from geartrain.simulator.models.workloads import HF_PREFIX
 
     hf_rows = [
         _make_table_row(f"{HF_PREFIX}{name}", _format_model_size(entry.num_parameters), f"config.json of {name}")

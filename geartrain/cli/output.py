@@ -19,7 +19,7 @@ from geartrain.common.errors import OutputError, TaskError
 from geartrain.common.terminal_text import escape_control_characters, wrap_text
 
 if TYPE_CHECKING:
-    from geartrain.display.result import DisplayItem
+    from geartrain.common.result import DisplayItem
 
 
 _TERMINAL_SIZE_VARS = ("COLUMNS", "LINES", "TERMINAL_WIDTH")
@@ -121,7 +121,7 @@ def try_write(write: Callable[[], object]) -> bool:
 
 def print_json(value: Any) -> None:
     """Print `value` as JSON on stdout."""
-    from geartrain.perf.trace.run_files import to_jsonable  # imports NumPy, which text output does not need
+    from geartrain.training.trace.run_files import to_jsonable  # imports NumPy, which text output does not need
 
     try:
         json.dump(to_jsonable(value), sys.stdout, indent=2, allow_nan=False)
@@ -133,7 +133,7 @@ def print_json(value: Any) -> None:
 
 def print_result(result: _Printable, as_json: bool, details: bool) -> None:
     """Print a result on stdout, as text or as what its `as_json` method returns."""
-    from geartrain.display.result import print_display_items
+    from geartrain.common.result import print_display_items
 
     if as_json:
         print_json(result.as_json())

@@ -15,8 +15,8 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.written_files import remove_written_files
-from geartrain.engines.init import script_quorum
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
+from geartrain.runtime.init import script_quorum
 from geartrain.training.core.strategy import Strategy
 
 StartMethod = Literal["popen", "spawn", "fork", "forkserver"]

@@ -14,14 +14,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.attach import attach, attached
 from geartrain.common.errors import StrategyError
-from geartrain.engines.init import init
 from geartrain.integrations.strategy_state import StrategyStateStore
 from geartrain.run import arguments
+from geartrain.runtime.init import init
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.user_loop.attach import attach, attached
 from geartrain.training.user_loop.choice import ChoosesStrategy
 
 STATE_FOLDER_SUFFIX = ".geartrain"

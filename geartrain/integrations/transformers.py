@@ -9,8 +9,8 @@ from torch import nn
 from transformers import Trainer, TrainerCallback
 
 from geartrain.common.errors import StrategyError
-from geartrain.engines.init import script_quorum
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
+from geartrain.runtime.init import script_quorum
 from geartrain.training.core.quorum import Quorum
 from geartrain.training.core.strategy import Strategy
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from geartrain.display.progress import ProgressOption, make_progress
+from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.papers.catalog import find_paper, recorded_result, run_experiment
 from geartrain.papers.result import Reproduction
 
@@ -36,9 +36,9 @@ def reproduce(
     """
     name = find_paper(name)
     # These import PyTorch, which a mistyped name should not wait for.
-    from geartrain.engines.simulated.accelerator import check_device
     from geartrain.papers.shared.lab import Lab
     from geartrain.papers.shared.saved_runs import saved_runs_folder
+    from geartrain.simulator.simulated.accelerator import check_device
 
     if device is not None:
         check_device(device)

@@ -10,11 +10,8 @@ from typing import Any, get_args
 
 from pydantic import TypeAdapter
 
-from geartrain.display.charts import GRAY_PALETTE_INDEX, LineSeries, bar_chart, line_chart, stack_charts
-from geartrain.display.figure import Figure
-from geartrain.display.renderer import FigureError
-from geartrain.display.rendering import warn_about_missing_figure
-from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.common.table_format import build_table
 from geartrain.papers.readme import Fidelity, read_readme
 from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN, ClaimCheck, Effect
 from geartrain.papers.shared.findings import (
@@ -29,8 +26,11 @@ from geartrain.papers.shared.findings import (
 from geartrain.papers.shared.leaderboard.advice import speedup_charts, when_to_use
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
-from geartrain.perf.trace.run_files import pretty_json
-from geartrain.perf.trace.table_format import build_table
+from geartrain.reports.charts import GRAY_PALETTE_INDEX, LineSeries, bar_chart, line_chart, stack_charts
+from geartrain.reports.figure import Figure
+from geartrain.reports.renderer import FigureError
+from geartrain.reports.rendering import warn_about_missing_figure
+from geartrain.training.trace.run_files import pretty_json
 
 RESULT_FILES = ("reproduction.json", "checks.csv")
 FIGURE_FILES = ("figure.svg", "figure.pdf")

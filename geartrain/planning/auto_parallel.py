@@ -10,16 +10,16 @@ from itertools import product
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
-from geartrain.perf.rank_memory import most_memory_constrained_rank
 from geartrain.planning.auto_parallel_summary import describe_gain_over_uniform_layout
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search_space import layout_searches
 from geartrain.planning.types import PlanCandidate
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
+from geartrain.simulator.graph.pipeline_comm_cost import is_heterogeneous_cluster
+from geartrain.simulator.rank_memory import most_memory_constrained_rank
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.strategies.model_parallel.search_space import CandidateLayout
+from geartrain.tuning.layout_search.base import LayoutSearch
+from geartrain.tuning.layout_search.evaluator import LayoutEvaluator
+from geartrain.tuning.layout_search.space import CandidateLayout
 
 _MAX_RANKS = 128
 _MIN_SPEEDUP = 1.03

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from geartrain.display.number_format import format_duration
-from geartrain.perf.layout import BlockPlan, ParallelLayout
+from geartrain.common.number_format import format_duration
 from geartrain.planning.types import PlanCandidate
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.layout import BlockPlan, ParallelLayout
 
 
 def describe_gain_over_uniform_layout(candidate: PlanCandidate) -> str:

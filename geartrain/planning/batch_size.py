@@ -14,15 +14,15 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.distributed.cost_terms import local_batch_sizes
-from geartrain.perf.cluster.batch_split import candidate_batch_sizes
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.settings import is_fine_tune
-from geartrain.prediction.prediction import Prediction
+from geartrain.simulator.costs.terms import local_batch_sizes
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.fsdp import FSDP
+from geartrain.training.batch_split import candidate_batch_sizes
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import replace_options
 

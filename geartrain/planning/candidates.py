@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from geartrain.perf.graph.framework_profiles import EAGER
 from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.plan_job import framework_layouts
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.graph.framework_profiles import EAGER
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.training.core.strategy import Strategy
 
 _NUM_MESHES = 2

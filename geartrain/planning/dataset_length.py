@@ -10,20 +10,20 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.number_format import format_count
 from geartrain.common.options import Option
 from geartrain.common.usercode.trust_policy import check_download_trusted
-from geartrain.display.number_format import format_count
-from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
-from geartrain.models.hf_config_file import build_transformers_config, load_transformers_config
-from geartrain.models.tasks.causal_lm.documents import PREFERENCE_NOTE, load_documents
-from geartrain.models.tasks.causal_lm.records import find_files
-from geartrain.models.workloads import HF_PREFIX, find_preset
-from geartrain.perf.graph.framework_profiles import FrameworkSpec, load_framework
-from geartrain.perf.workload.spec import Workload, WorkloadSpec
 from geartrain.planning.job import JobConfig
 from geartrain.planning.job_length import JobLength
 from geartrain.planning.model_source import PretrainedModel, find_model_source
 from geartrain.run import arguments
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec, load_framework
+from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
+from geartrain.simulator.models.hf_config_file import build_transformers_config, load_transformers_config
+from geartrain.simulator.models.workloads import HF_PREFIX, find_preset
+from geartrain.simulator.workload.spec import Workload, WorkloadSpec
+from geartrain.tasks.causal_lm.documents import PREFERENCE_NOTE, load_documents
+from geartrain.tasks.causal_lm.records import find_files
 
 _MIN_CHOSEN_SEQ_LEN = 1024  # the default of causal-lm
 _ESTIMATED_TOKEN = "|".join(
@@ -61,7 +61,7 @@ def measure_dataset(
         ConfigurationError: If the model reads no text, or a library is missing.
         TaskError: If the data cannot be read.
     """
-    from geartrain.models.tasks.causal_lm.packing import pack
+    from geartrain.tasks.causal_lm.packing import pack
 
     workload = job.parsed_workload
     if workload is None:
@@ -124,7 +124,7 @@ def _separates_examples(source: PretrainedModel) -> bool:
     """Try on a small copy of a model whether it keeps packed examples apart. Recurrent layers, for one, do not."""
     from transformers import AutoModelForCausalLM
 
-    from geartrain.models.tasks.causal_lm.packing import separates_documents
+    from geartrain.tasks.causal_lm.packing import separates_documents
 
     if source.head != "CausalLM":
         return False

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from geartrain.common.errors import PlacementError
+from geartrain.common.number_format import format_duration, format_number
 from geartrain.common.units import format_bandwidth, format_size
-from geartrain.display.number_format import format_duration, format_number
-from geartrain.perf.cluster.placement import Placement
 from geartrain.planning import scaling_bounds
 from geartrain.planning.batch_size import strategy_for_batch_search
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanCandidate
-from geartrain.prediction.prediction import Prediction
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies import parse
 
 

@@ -19,8 +19,8 @@ from geartrain.planning.predictor import ProgressFn
 from geartrain.planning.rental_cost import SAME_COST_RATIO, JobEstimate
 from geartrain.planning.search import plan as find_plan
 from geartrain.planning.types import Plan, PlanRequest
-from geartrain.prediction.error_range import error_range, load_error_widths
-from geartrain.strategies.model_parallel.search_space import CandidateLayout, divisors
+from geartrain.simulator.prediction.error_range import error_range, load_error_widths
+from geartrain.tuning.layout_search.space import CandidateLayout, divisors
 
 _MAX_DOUBLINGS = 3
 _MIN_SPEEDUP_PER_DOUBLING = 1.2

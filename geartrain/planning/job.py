@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
-from geartrain.models.workload_options import parse_workload_spec
-from geartrain.perf.compute.models import ComputeModel
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.perf.workload.spec import Workload, WorkloadSpec
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike, TaskLike, WorkloadLike
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.models.workload_options import parse_workload_spec
+from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 
 if TYPE_CHECKING:
     from geartrain.training.task.definition import Task

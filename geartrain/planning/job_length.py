@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.number_format import format_count
 from geartrain.common.options import Option
-from geartrain.display.number_format import format_count
 from geartrain.planning.quantities import parse_count
 
 if TYPE_CHECKING:

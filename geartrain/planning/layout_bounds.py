@@ -7,14 +7,14 @@ from dataclasses import replace
 from functools import cached_property
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.graph.bounds import BlockBounds, StepBounds, step_bounds
-from geartrain.perf.graph.partitioned_model import PartitionedModel, has_tp_pairs_across_blocks, partition_workload
-from geartrain.perf.rank_memory import MemoryByRank, MemoryVerdict, most_memory_constrained_rank, rank_memory
-from geartrain.perf.step_cost import Cost
 from geartrain.planning.types import TIGHT_FIT_PENALTY, PlanRequest
-from geartrain.prediction.analytical import step_overheads
+from geartrain.simulator.graph.bounds import BlockBounds, StepBounds, step_bounds
+from geartrain.simulator.graph.partitioned_model import PartitionedModel, has_tp_pairs_across_blocks, partition_workload
+from geartrain.simulator.prediction.analytical import step_overheads
+from geartrain.simulator.rank_memory import MemoryByRank, MemoryVerdict, most_memory_constrained_rank, rank_memory
+from geartrain.simulator.step_cost import Cost
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.strategies.model_parallel.search_space import CandidateLayout, divisors
+from geartrain.tuning.layout_search.space import CandidateLayout, divisors
 
 
 class LayoutBounds:

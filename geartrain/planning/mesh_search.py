@@ -17,14 +17,14 @@ from heapq import heapify, heappop, heappush
 from itertools import product
 from typing import Any
 
-from geartrain.perf.graph.model_structure import analyze_structure
-from geartrain.perf.layout import schedule_accepts_microbatches
 from geartrain.planning.layout_bounds import LayoutBounds
 from geartrain.planning.predict.memory_remedy import fits_host_memory
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanCandidate
-from geartrain.prediction.prediction import Prediction
-from geartrain.strategies.model_parallel.search_space import (
+from geartrain.simulator.graph.model_structure import analyze_structure
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.training.layout import schedule_accepts_microbatches
+from geartrain.tuning.layout_search.space import (
     CandidateLayout,
     candidate_accumulation_rounds,
     divisors,

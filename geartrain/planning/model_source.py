@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
-from geartrain.models.hf_download import find_config_file, load_hf_config
-from geartrain.models.workloads import HF_PREFIX, find_preset
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
+from geartrain.simulator.models.hf_download import find_config_file, load_hf_config
+from geartrain.simulator.models.workloads import HF_PREFIX, find_preset
+from geartrain.simulator.workload.spec import Workload
 
 
 @dataclass(frozen=True)

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
+from geartrain.common.number_format import format_duration
+from geartrain.common.result import Paragraph
 from geartrain.common.units import format_memory
-from geartrain.display import charts
-from geartrain.display.number_format import format_duration
-from geartrain.display.rendering import render_template
-from geartrain.display.result import Paragraph
-from geartrain.display.views import CellView, FigureView, RowView, TableView
 from geartrain.planning import summary
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.timeline import step_timeline_figure
 from geartrain.planning.types import PlanCandidate
-from geartrain.prediction.prediction import describe_memory, memory_by_category
+from geartrain.reports import charts
+from geartrain.reports.rendering import render_template
+from geartrain.reports.views import CellView, FigureView, RowView, TableView
+from geartrain.simulator.prediction.prediction import describe_memory, memory_by_category
 
 if TYPE_CHECKING:
     import altair as alt

@@ -15,10 +15,8 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.common.garbage_collection import collect_garbage_less_often
 from geartrain.common.options import Option
+from geartrain.common.progress_bar import ProgressOption, ProgressUpdate
 from geartrain.common.units import format_memory
-from geartrain.display.progress import ProgressOption, ProgressUpdate
-from geartrain.perf.cluster import Cluster, typical_cluster
-from geartrain.perf.cluster.gpu_prices import list_priced_gpus, resolve_prices
 from geartrain.planning.emit.registry import render_config_files
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.gpu_counts import GpuCounts, compare_gpu_counts, list_gpu_counts, plan_fewest_gpus
@@ -40,9 +38,11 @@ from geartrain.planning.settings import (
     micro_batch_size,
 )
 from geartrain.planning.types import Plan, PlanRequest
-from geartrain.prediction.bottleneck_types import MemoryRemedy
 from geartrain.run import arguments
 from geartrain.run.config import takes_fields_of
+from geartrain.simulator.cluster import Cluster, typical_cluster
+from geartrain.simulator.cluster.gpu_prices import list_priced_gpus, resolve_prices
+from geartrain.simulator.prediction.bottleneck_types import MemoryRemedy
 
 _DEFAULT_CLUSTER = "ethernet-10g"
 _DEFAULT_CLUSTER_WORKERS = 8

@@ -10,12 +10,7 @@ from pathlib import Path
 from geartrain.common.amounts import parse_dollars
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.options import Option
-from geartrain.display.progress import ProgressOption
-from geartrain.perf.cluster import Cluster, Placement, typical_cluster
-from geartrain.perf.cluster.batch_split import DEFAULT_BATCH_PER_WORKER
-from geartrain.perf.cluster.gpu_prices import PricesLike
-from geartrain.perf.graph.framework_profiles import EAGER, FrameworkSpec
-from geartrain.perf.workload.spec import Workload, WorkloadSpec
+from geartrain.common.progress_bar import ProgressOption
 from geartrain.planning.batch_size import allowed_local_batch_sizes, default_lm_batch_size
 from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
 from geartrain.planning.job import JobConfig
@@ -35,7 +30,12 @@ from geartrain.planning.types import PlanRequest
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike
 from geartrain.run.run import Run
-from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
+from geartrain.simulator.cluster import Cluster, Placement, typical_cluster
+from geartrain.simulator.cluster.gpu_prices import PricesLike
+from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
+from geartrain.simulator.workload.spec import Workload, WorkloadSpec
+from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
+from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)

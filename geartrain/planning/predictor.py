@@ -8,14 +8,14 @@ from dataclasses import replace
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.layout_bounds import LayoutBounds
 from geartrain.planning.types import PlanRequest
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.simulated_cost import simulate_step_cost
-from geartrain.strategies.cost_cache import CostCache
+from geartrain.simulator.costs.cache import CostCache
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.simulated_cost import simulate_step_cost
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.strategies.model_parallel.search_space import CandidateLayout
 from geartrain.training.core.strategy import Strategy
+from geartrain.tuning.layout_search.space import CandidateLayout
 
 ProgressFn = Callable[[str], None]
 

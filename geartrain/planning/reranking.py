@@ -12,8 +12,8 @@ from geartrain.common.errors import GeartrainError
 from geartrain.planning import search_space
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanCandidate
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.simulated import simulate
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.simulated import simulate
 from geartrain.training.core.strategy_parser import replace_options
 
 MAX_SIMULATED_RANKS = 64

@@ -9,18 +9,18 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Any
 
+from geartrain.common.number_format import format_duration, format_number
+from geartrain.common.result import DisplayItem, Paragraph, Result
 from geartrain.common.terminal_text import expand_plural_markers, wrap_command, wrap_text
-from geartrain.display.number_format import format_duration, format_number
-from geartrain.display.result import DisplayItem, Paragraph, Result
-from geartrain.perf.trace.run_files import pretty_json
 from geartrain.planning import export, summary
 from geartrain.planning.limits import Limits, LimitVerdict
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan
-from geartrain.prediction.assumptions import assumptions_as_json, describe_assumptions
-from geartrain.prediction.bottleneck_types import MemoryRemedy
-from geartrain.prediction.prediction import describe_fit
 from geartrain.run.run import Run
+from geartrain.simulator.prediction.assumptions import assumptions_as_json, describe_assumptions
+from geartrain.simulator.prediction.bottleneck_types import MemoryRemedy
+from geartrain.simulator.prediction.prediction import describe_fit
+from geartrain.training.trace.run_files import pretty_json
 
 PLAN_FILES = ("plan.html", "plan.json")
 _NUM_ROWS_IN_SUMMARY = 5

@@ -34,12 +34,12 @@ from geartrain.planning.predictor import Predictor, ProgressFn
 from geartrain.planning.settings import with_workload_options
 from geartrain.planning.types import Plan, PlanCandidate, PlanRequest
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_option_value
 from geartrain.training.core.strategy_options import option_types
 from geartrain.training.core.strategy_parser import replace_options
+from geartrain.tuning.layout_search.space import list_hybrid_sharding_variants
 
 _MIN_ACTIVATION_SAVING = 0.01
 """More micro-batches are tried only while they save this fraction of the activations."""

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
-from geartrain.models.workloads import HF_PREFIX
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.graph.framework_profiles import FrameworkSpec, load_framework
-from geartrain.perf.workload.spec import Workload
-from geartrain.prediction.run_spec import RunSpec
 from geartrain.run import arguments
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec, load_framework
+from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
+from geartrain.simulator.models.workloads import HF_PREFIX
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Strategy

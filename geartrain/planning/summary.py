@@ -7,17 +7,17 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from rich.table import Table
 
-from geartrain.common.options import Option
-from geartrain.common.units import format_memory
-from geartrain.display.number_format import (
+from geartrain.common.number_format import (
     format_count,
     format_dollars,
     format_duration,
     format_number,
     round_to_digits,
 )
-from geartrain.display.result import Paragraph
-from geartrain.perf.trace.table_format import table_from_rows
+from geartrain.common.options import Option
+from geartrain.common.result import Paragraph
+from geartrain.common.table_format import table_from_rows
+from geartrain.common.units import format_memory
 from geartrain.planning.auto_parallel_summary import (
     describe_auto_parallel_layout,
     describe_gain_over_uniform_layout,
@@ -27,13 +27,13 @@ from geartrain.planning.model_source import find_model_source
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.settings import TRAINER_FRAMEWORKS
 from geartrain.planning.types import Plan, PlanCandidate
-from geartrain.prediction.assumptions import (
+from geartrain.simulator.prediction.assumptions import (
     describe_accuracy,
     describe_assumptions,
     format_prediction_interval,
     list_caveats,
 )
-from geartrain.prediction.prediction import (
+from geartrain.simulator.prediction.prediction import (
     describe_memory,
     describe_memory_breakdown,
     describe_time_breakdown,

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from geartrain.display.number_format import format_duration
-from geartrain.display.views import FigureView
-from geartrain.perf.graph.builder import build_step_graph
-from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
-from geartrain.perf.graph.partitioned_model import partition_workload
-from geartrain.perf.graph.scheduler import OpTimeEstimator, StageTimelineSpan, simulate_step_timeline
-from geartrain.perf.trace.chrome_trace import chrome_trace
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.common.number_format import format_duration
 from geartrain.planning.types import PlanCandidate
-from geartrain.prediction.run_spec import RunSpec
-from geartrain.prediction.simulated import run_on_meta_tensors
-from geartrain.results.timeline import RunTimeline, TimelineInterval, TimelineRow, build_timeline, timeline_view
+from geartrain.reports.timeline import RunTimeline, TimelineInterval, TimelineRow, build_timeline, timeline_view
+from geartrain.reports.views import FigureView
+from geartrain.simulator.graph.builder import build_step_graph
+from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
+from geartrain.simulator.graph.partitioned_model import partition_workload
+from geartrain.simulator.graph.scheduler import OpTimeEstimator, StageTimelineSpan, simulate_step_timeline
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.simulated import run_on_meta_tensors
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.trace.chrome_trace import chrome_trace
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 
 _TITLE = "Timeline of a step"
 _MAX_INTERVALS = 8_000

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from geartrain.perf.cluster.batch_split import candidate_batch_sizes
-from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.framework_profiles import EAGER, FrameworkProfile, FrameworkSpec, load_framework
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.settings import with_fused_loss
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkProfile, FrameworkSpec, load_framework
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
+from geartrain.training.batch_split import candidate_batch_sizes
 from geartrain.training.core.optimizer_scope import optimizer_needs_unsharded_tensors
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.kind import TaskKind
+from geartrain.tuning.layout_search.space import CandidateLayout, LayoutSearchSpace
 
 TIGHT_FIT_PENALTY = 1.15
 """A configuration that barely fits in memory may fail in practice, so it must be this much faster to be chosen."""

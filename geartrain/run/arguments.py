@@ -13,23 +13,23 @@ from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_RANKS, check_int_range
-from geartrain.models.shipped_traces import preset_metadata
-from geartrain.models.workload_options import WorkloadOptions
-from geartrain.models.workloads import get_workload
-from geartrain.perf.cluster import Cluster, load_cluster, resolve_gpu_name, typical_cluster
-from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.perf.compute.models import ComputeModel
-from geartrain.perf.compute.op_table import TimingTable
-from geartrain.perf.compute.parser import parse_compute
-from geartrain.perf.graph.framework_profiles import FrameworkSpec, load_framework, parse_framework
-from geartrain.perf.workload.spec import Workload, WorkloadSpec
+from geartrain.simulator.cluster import Cluster, load_cluster, resolve_gpu_name, typical_cluster
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.compute.op_table import TimingTable
+from geartrain.simulator.compute.parser import parse_compute
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec, load_framework, parse_framework
+from geartrain.simulator.models.shipped_traces import preset_metadata
+from geartrain.simulator.models.workload_options import WorkloadOptions
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.strategies import STRATEGY_REGISTRY, parse, parse_list
 from geartrain.training.core.strategy import Strategy
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from geartrain.models.tracing.traceable_model import Model
+    from geartrain.simulator.models.tracing.traceable_model import Model
     from geartrain.training.task.definition import Task
 
 WorkloadLike: TypeAlias = "str | WorkloadSpec | Workload | Model | nn.Module"
@@ -66,8 +66,8 @@ def resolve_workload(value: WorkloadLike, cluster: Cluster | None = None) -> Wor
 
     from torch import nn
 
-    from geartrain.models.tracing.traceable_model import Model, trace_model
-    from geartrain.models.user_model import as_model
+    from geartrain.simulator.models.tracing.traceable_model import Model, trace_model
+    from geartrain.simulator.models.user_model import as_model
 
     if isinstance(value, Model | nn.Module):
         module = value.module if isinstance(value, Model) else value
@@ -78,7 +78,7 @@ def resolve_workload(value: WorkloadLike, cluster: Cluster | None = None) -> Wor
 
 def resolve_task(value: TaskLike) -> Task:
     """Return the `Task` for a name, a "FILE.py:NAME" string or a task object."""
-    from geartrain.models.tasks.registry import get_task
+    from geartrain.tasks.registry import get_task
     from geartrain.training.task.definition import Task
 
     if isinstance(value, Task):

@@ -13,17 +13,17 @@ from typing import Any
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.engines.launch.launch import LaunchedJob, current_launch
-from geartrain.results.live_tracker import LiveTracker
-from geartrain.results.run_result import RunResult
-from geartrain.results.tracker_writers import TrackedRun
-from geartrain.results.trackers import run_config
-from geartrain.results.training_progress import ProgressDisplay, TrainingProgress
 from geartrain.run.callback_relay import relay_callback
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
 from geartrain.run.run import Run
+from geartrain.runtime.launch.launch import LaunchedJob, current_launch
 from geartrain.training.callbacks import Action, Callback, CallbackList, StepMetrics
+from geartrain.training.progress import ProgressDisplay, TrainingProgress
+from geartrain.training.results.run_result import RunResult
+from geartrain.training.trackers.export import run_config
+from geartrain.training.trackers.live import LiveTracker
+from geartrain.training.trackers.writers import TrackedRun
 from geartrain.training.trainer import Trainer
 
 
@@ -124,7 +124,7 @@ class RunCallbacks:
             yield trainer
             return
         if options.callbacks or options.log_to:  # it takes a trace of the model, which a progress bar is not worth
-            from geartrain.run.utilization import peak_samples_per_second  # slow to import
+            from geartrain.simulator.utilization import peak_samples_per_second  # slow to import
 
             trainer = replace(trainer, peak_samples_per_second=peak_samples_per_second(self._run, self._traced))
         tracked = TrackedRun(self._tracked_name(result), uuid.uuid4().hex, run_config(result))

@@ -12,9 +12,9 @@ import tomlkit
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_toml
 from geartrain.common.storage import is_remote
-from geartrain.models.tasks.registry import is_registered
 from geartrain.run.config import TrainConfig, option_values
 from geartrain.run.run import Run
+from geartrain.tasks.registry import is_registered
 from geartrain.training.core.strategy import Strategy
 
 CONFIG_FILE = "run.toml"

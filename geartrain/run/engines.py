@@ -11,20 +11,20 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import write_files_atomically
-from geartrain.engines.base import Engine
-from geartrain.engines.launch.launch import current_launch
-from geartrain.engines.launch.watchdog.deadline import parse_timeout
-from geartrain.perf.cluster import Cluster, ServicePlacement
-from geartrain.perf.compute.models import ComputeModel, ConstantCompute
-from geartrain.perf.compute.op_table import TimingTable
-from geartrain.perf.graph.framework_overhead import with_eager_timing
-from geartrain.perf.trace.emulation_accuracy import describe_emulation_accuracy
-from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.run.arguments import DEFAULT_COMPUTE_MODEL, resolve_compute_model
 from geartrain.run.options import RunOptions
 from geartrain.run.run import Run, local_batch_sizes
+from geartrain.runtime.base import Engine
+from geartrain.runtime.launch.launch import current_launch
+from geartrain.runtime.launch.watchdog.deadline import parse_timeout
+from geartrain.simulator.cluster import Cluster, ServicePlacement
+from geartrain.simulator.compute.models import ComputeModel, ConstantCompute
+from geartrain.simulator.compute.op_table import TimingTable
+from geartrain.simulator.graph.framework_overhead import with_eager_timing
 from geartrain.training.core.context import Context
+from geartrain.training.trace.emulation_accuracy import describe_emulation_accuracy
+from geartrain.training.trace.rank_log import RunRecord
+from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
 
 META_EXECUTION_NOTE = (
     "timing only: one pass through the layers is recorded for each batch size and replayed on every rank"
@@ -83,7 +83,7 @@ def select_device(requested: str | None, workers: int) -> Literal["cpu", "cuda"]
     Raises:
         ConfigurationError: If that is CUDA, and a worker would have no GPU of its own.
     """
-    from geartrain.engines.real.engine import has_gpu_per_worker
+    from geartrain.runtime.real.engine import has_gpu_per_worker
 
     if requested not in (None, "cpu", "cuda"):
         raise ConfigurationError("{}: give cpu or cuda", Option("device", requested))
@@ -127,8 +127,8 @@ class RealEngineFactory(EngineFactory):
         self._max_restarts = max_restarts
 
     def __call__(self, cluster: Cluster) -> Engine:
-        from geartrain.engines.real.engine import RealEngine
-        from geartrain.engines.real.launched import LaunchedEngine
+        from geartrain.runtime.real.engine import RealEngine
+        from geartrain.runtime.real.launched import LaunchedEngine
 
         launch = current_launch()
         if launch.is_launched:
@@ -183,7 +183,7 @@ class SimulatedEngineFactory(EngineFactory):
         self._device_notes: dict[str, None] = {}
 
     def __call__(self, cluster: Cluster) -> Engine:
-        from geartrain.engines.simulated.engine import SimulatedEngine
+        from geartrain.simulator.simulated.engine import SimulatedEngine
 
         model = self.compute_model(cluster)
         self._device_notes |= dict.fromkeys(model.cluster_notes(cluster))
@@ -217,7 +217,7 @@ class SimulatedEngineFactory(EngineFactory):
         return [*notes, *self._device_notes]
 
     def _measure_op_timings(self) -> TimingTable:
-        from geartrain.calibration.op_timing import measure_op_timing_table
+        from geartrain.simulator.calibration.op_timing import measure_op_timing_table
 
         assert self._task is not None, "a workload cannot be measured"
         if self._saved_timings:
@@ -250,7 +250,7 @@ class EmulatedEngineFactory(EngineFactory, Engine):
     capabilities = frozenset({"real_time"})
 
     def __init__(self, compute: str | ComputeModel | None, timeout: str | None) -> None:
-        from geartrain.engines.emulated.engine import EmulatedEngine
+        from geartrain.simulator.emulated.engine import EmulatedEngine
 
         self._compute_model = None if compute is None else resolve_compute_model(compute)
         self._engine = EmulatedEngine(self._compute_model, parse_timeout(timeout))

@@ -14,19 +14,6 @@ from pathlib import Path
 from geartrain.common.errors import RunError
 from geartrain.common.output_files import remove_outputs, write_files_atomically
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.engines.base import Engine
-from geartrain.engines.launch.launch import LaunchedJob, current_launch
-from geartrain.perf.compute.models import collect_missing_dtypes
-from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE, log_files, software_versions
-from geartrain.perf.trace.step_times import mean_step_samples
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.perf.trace.trace_limit import MAX_TRACE_ENTRIES, traced_part
-from geartrain.results.live_tracker import TENSORBOARD_DIR
-from geartrain.results.loader import REPORT_FILE
-from geartrain.results.run_result import RunResult, RunSetup
-from geartrain.results.training_progress import open_progress_display
-from geartrain.run.auto_choice import hint_notes
 from geartrain.run.callbacks import RunCallbacks
 from geartrain.run.config_file import CONFIG_FILE
 from geartrain.run.engines import EngineFactory, create_engines
@@ -49,7 +36,9 @@ from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.run.run import Run
 from geartrain.run.trained_model import SavedModel, UntrainedModel
-from geartrain.strategies.auto.strategy import format_choice
+from geartrain.runtime.base import Engine
+from geartrain.runtime.launch.launch import LaunchedJob, current_launch
+from geartrain.simulator.compute.models import collect_missing_dtypes
 from geartrain.training.checkpoint.disks import Disks
 from geartrain.training.checkpoint.files import checkpoint_path
 from geartrain.training.checkpoint.final_model import (
@@ -63,10 +52,21 @@ from geartrain.training.checkpoint.final_model import (
     read_final_weights,
 )
 from geartrain.training.checkpoint.serialization import report_invalid_state
+from geartrain.training.progress import open_progress_display
+from geartrain.training.results.loader import REPORT_FILE
+from geartrain.training.results.run_result import RunResult, RunSetup
 from geartrain.training.task.definition import Task
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE
 from geartrain.training.task.stream import uneven_epochs_notes
+from geartrain.training.trace.rank_log import RunRecord
+from geartrain.training.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE, log_files, software_versions
+from geartrain.training.trace.step_times import mean_step_samples
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.training.trace.trace_limit import MAX_TRACE_ENTRIES, traced_part
+from geartrain.training.trackers.live import TENSORBOARD_DIR
 from geartrain.training.trainer import Trainer, WorkerResult, check_finished
+from geartrain.tuning.auto.run_choice import hint_notes
+from geartrain.tuning.auto.strategy import format_choice
 
 logger = logging.getLogger(__name__)
 
@@ -340,7 +340,7 @@ def data_notes(record: RunRecord) -> list[str]:
 
 def _pace_notes(record: RunRecord, run: Run) -> list[str]:
     """Return a note on the steps that the workers had time for, if periods end by time."""
-    if not (run.strategy.can_sit_out and run.strategy.requirements.dynamic_batch_size):
+    if not (run.strategy.can_skip_steps and run.strategy.requirements.dynamic_batch_size):
         return []
     losses = [worker.losses for worker in record.results if isinstance(worker, WorkerResult)]
     taken = [len(each) - each.count(None) for each in losses]

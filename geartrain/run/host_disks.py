@@ -21,10 +21,10 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import validate_data
 from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
 from geartrain.common.storage import is_remote
-from geartrain.engines.launch.launch import LaunchedJob
-from geartrain.engines.launch.messages import decode_message, encode_message
 from geartrain.run.preflight import Preflight
 from geartrain.run.resume import CHECKPOINT_DIR, HISTORY_FILE
+from geartrain.runtime.launch.launch import LaunchedJob
+from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.training.checkpoint.files import (
     LOG_DIR,

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.engines.launch.launch import LaunchedJob
-from geartrain.models.tracing.meta_device import build_meta_model
+from geartrain.runtime.launch.launch import LaunchedJob
+from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.task.definition import Task
 from geartrain.training.task.dry_run import is_too_large_for_dry_run

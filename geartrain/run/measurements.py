@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from itertools import accumulate
 from statistics import fmean
 
-from geartrain.perf.trace.rank_log import RankLog, RunRecord, StepLogEntry, is_reserved_step_value
-from geartrain.perf.trace.run_files import sorted_wait_times, to_jsonable
-from geartrain.perf.trace.step_times import busiest_rank_bytes, mean_step_statistics
-from geartrain.perf.trace.summary import summarise
-from geartrain.perf.trace.time_breakdown import RunBreakdown
-from geartrain.results.run_result import RunResult
+from geartrain.training.results.run_result import RunResult
+from geartrain.training.trace.rank_log import RankLog, RunRecord, StepLogEntry, is_reserved_step_value
+from geartrain.training.trace.run_files import sorted_wait_times, to_jsonable
+from geartrain.training.trace.step_times import busiest_rank_bytes, mean_step_statistics
+from geartrain.training.trace.summary import summarise
+from geartrain.training.trace.time_breakdown import RunBreakdown
 
 
 def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakdown) -> RunResult:
@@ -96,9 +96,9 @@ def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
 def idle_steps(logs: Sequence[RankLog]) -> set[int]:
     """Return the steps, counted from 1, that all workers sat out, as when a round's clients have made their epochs."""
     entries = _worker_steps(logs)
-    sat_out = {entry.step + 1 for entry in entries if entry.values.get("samples") == 0}
+    skipped = {entry.step + 1 for entry in entries if entry.values.get("samples") == 0}
     trained = {entry.step + 1 for entry in entries if entry.values.get("samples") != 0}
-    return sat_out - trained
+    return skipped - trained
 
 
 def empty_step_warnings(logs: Sequence[RankLog]) -> list[str]:

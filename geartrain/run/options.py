@@ -12,14 +12,14 @@ from geartrain.common.options import Option, Placeholder
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.storage import is_in_memory, is_remote, parse_location, reject_url
 from geartrain.common.units import parse_time
-from geartrain.engines.real.quorum.lighthouse import import_torchft, parse_address
-from geartrain.results.live_tracker import TrackerChoice
 from geartrain.run.arguments import argument_type_error, check_positive_number, check_target, require_int
 from geartrain.run.config import DEFAULT_CHECKPOINT_EVERY, OPTION_SPECS, TrainingOptions, option_values
 from geartrain.run.run import Run
+from geartrain.runtime.quorum.lighthouse import import_torchft, parse_address
 from geartrain.training.callbacks import Callback, CallbackLike, StepMetrics
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task_host import check_can_join_quorum
+from geartrain.training.trackers.live import TrackerChoice
 
 SOME_FOLDER = Option("out", Placeholder("DIR"))
 
@@ -275,7 +275,7 @@ class RunOptions(TrainingOptions):
                 Option("cluster"),
             )
         if self.simulates_on_gpu(run):
-            from geartrain.engines.simulated.accelerator import check_device
+            from geartrain.simulator.simulated.accelerator import check_device
 
             if run.task is None:
                 raise ConfigurationError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.workload.spec import Workload
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.training.checkpoint.files import CheckpointMetadata
 

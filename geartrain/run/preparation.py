@@ -8,33 +8,26 @@ from dataclasses import dataclass, fields, is_dataclass, replace
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.options import Option
-from geartrain.distributed.cost_terms import set_node_speeds
-from geartrain.engines.base import Engine
-from geartrain.engines.launch.launch import current_launch
-from geartrain.engines.launch.watchdog.deadline import parse_timeout
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tasks.workload_cache import task_workload_if_traceable
-from geartrain.models.tracing.meta_device import build_meta_model
-from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, Roofline
-from geartrain.perf.graph.framework_overhead import with_framework_timing
-from geartrain.perf.graph.framework_profiles import EAGER, FrameworkProfile, load_framework
-from geartrain.perf.trace.run_files import to_jsonable
-from geartrain.perf.trace.step_times import WARMUP_STEPS
-from geartrain.perf.workload.spec import Workload
-from geartrain.results.run_result import RunCommand, RunSetup
 from geartrain.run.arguments import format_task
-from geartrain.run.auto_choice import Chooser
 from geartrain.run.engines import EngineFactory
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.run.run import Run
-from geartrain.strategies.auto.choice import Choice
-from geartrain.strategies.auto.strategy import Auto
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.runtime.base import Engine
+from geartrain.runtime.launch.launch import current_launch
+from geartrain.runtime.launch.watchdog.deadline import parse_timeout
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, Roofline
+from geartrain.simulator.costs.terms import set_node_speeds
+from geartrain.simulator.graph.framework_overhead import with_framework_timing
+from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkProfile, load_framework
+from geartrain.simulator.models.tracing.meta_device import build_meta_model
+from geartrain.simulator.models.workload_cache import task_workload_if_traceable
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.timing_only.task import TimingOnlyTask
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.checkpoint.frozen import check_same_base, find_rebuilt_parameters, omitted_checksums
@@ -43,9 +36,16 @@ from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
+from geartrain.training.results.run_result import RunCommand, RunSetup
 from geartrain.training.task.definition import Task, data_sources, has_clients, plateau_mode
 from geartrain.training.task_host import QuorumConfig
+from geartrain.training.trace.run_files import to_jsonable
+from geartrain.training.trace.step_times import WARMUP_STEPS
 from geartrain.training.trainer import Trainer
+from geartrain.tuning.auto.choice import Choice
+from geartrain.tuning.auto.run_choice import Chooser
+from geartrain.tuning.auto.strategy import Auto
+from geartrain.tuning.layout_search.base import LayoutSearch
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,6 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
 from geartrain.common.options import Option
 from geartrain.common.output_files import make_folder, write_files_atomically
-from geartrain.perf.trace.run_files import MAX_RUN_FILE_BYTES, RUN_FILE, pretty_json
-from geartrain.results.run_result import Metric
 from geartrain.run.measurements import global_losses, idle_steps, mean_strategy_metrics
 from geartrain.run.preflight import Preflight
 from geartrain.training.checkpoint.files import (
@@ -22,6 +20,8 @@ from geartrain.training.checkpoint.files import (
     read_checkpoint_metadata,
     read_saved_logs,
 )
+from geartrain.training.results.run_result import Metric
+from geartrain.training.trace.run_files import MAX_RUN_FILE_BYTES, RUN_FILE, pretty_json
 
 CHECKPOINT_DIR = "checkpoints"
 """Name of the checkpoint subfolder of a run."""

@@ -13,21 +13,21 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.parts import part_entry_points
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.batch_split import DEFAULT_BATCH_PER_WORKER
-from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME as LOCAL_CLUSTER_NAME
-from geartrain.perf.compute.models import ComputeModel
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.perf.workload.spec import Workload, WorkloadSpec
-from geartrain.perf.workload.transforms import with_tf32_convolutions
-from geartrain.prediction.run_spec import RunSpec
 from geartrain.run import arguments
 from geartrain.run.arguments import MEASURED_COMPUTE_MODEL, ClusterLike, StrategyLike, TaskLike, WorkloadLike
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME as LOCAL_CLUSTER_NAME
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.workload.spec import Workload, WorkloadSpec
+from geartrain.simulator.workload.transforms import with_tf32_convolutions
+from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.training.core.strategy import Strategy, check_task_kind
+from geartrain.tuning.layout_search.base import LayoutSearch
 
 if TYPE_CHECKING:
-    from geartrain.prediction.prediction import Prediction
+    from geartrain.simulator.prediction.prediction import Prediction
     from geartrain.training.task.definition import Task
 
 EngineName = Literal["emulated", "real", "simulated"]
@@ -219,7 +219,7 @@ class Run:
             >>> round(run.predict().step_time, 4)
             0.1399
         """
-        from geartrain.prediction.estimate import predict_one  # slow to import
+        from geartrain.simulator.prediction.estimate import predict_one  # slow to import
 
         prediction = predict_one(self.to_spec(), simulated=simulate)
         # Advice needs a search for better jobs, which is not in the core. The planner registers it.
@@ -348,14 +348,14 @@ def local_batch_sizes(run: Run) -> set[int]:
 
 
 def _trace_task(task: Task) -> Workload:
-    from geartrain.models.tasks.workload_cache import cached_task_workload  # slow to import
+    from geartrain.simulator.models.workload_cache import cached_task_workload  # slow to import
 
     return cached_task_workload(task, 0)
 
 
 def _measure_task(task: Task, runs: Sequence[Run]) -> ComputeModel:
     """Time the task's operators on this machine, at the local batch sizes of all `runs` that train it."""
-    from geartrain.calibration.op_timing import measure_op_timing_table  # slow to import
+    from geartrain.simulator.calibration.op_timing import measure_op_timing_table  # slow to import
 
     sizes = set()
     for run in runs:

@@ -35,7 +35,10 @@ class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
     def _create_worker(
         self, ctx: Context, task: Task, attach: Callable[[Context, TrainingLoop], StepHooks]
     ) -> TaskWorker:
-        from geartrain.distributed.parallel.checkpointing_worker import CheckpointingWorker, checkpointed_timing_task
+        from geartrain.strategies.model_parallel.checkpointing_worker import (
+            CheckpointingWorker,
+            checkpointed_timing_task,
+        )
         from geartrain.training.strategy_api import TaskWorker
 
         if self.activation_checkpoint == "none":
@@ -50,7 +53,7 @@ class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
         if self.activation_checkpoint == "none":
             yield self
             return
-        from geartrain.distributed.parallel.layout.activation_checkpointing import checkpointed_user_model
+        from geartrain.strategies.model_parallel.execution.activation_checkpointing import checkpointed_user_model
 
         with checkpointed_user_model(model, self.activation_checkpoint):
             yield replace(self, activation_checkpoint="none")

@@ -46,7 +46,7 @@ class StrategyEntry:
 _CORE_STRATEGIES = {
     "single": "geartrain.strategies.data_parallel.single:Single",
     "ddp": "geartrain.strategies.data_parallel.ddp:DDP",
-    "auto": "geartrain.strategies.auto.strategy:Auto",
+    "auto": "geartrain.tuning.auto.strategy:Auto",
     "fsdp": "geartrain.strategies.model_parallel.fsdp:FSDP",
     "tensor_parallel": "geartrain.strategies.model_parallel.tensor_parallel:TensorParallel",
     "pipeline": "geartrain.strategies.model_parallel.pipeline:Pipeline",

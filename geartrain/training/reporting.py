@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.callbacks import Action, CallbackList, SavedCheckpoint, StepMetrics
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import (
     FIRST_STEP_LOG_NAME,
@@ -92,7 +92,7 @@ class StepReporter:
         has_fixed_batch = not strategy.requirements.dynamic_batch_size
         self._samples_per_step = None
         if self._log_every and has_fixed_batch:
-            with uncharged():
+            with untimed():
                 self._samples_per_step = strategy.samples_per_step(config.task, config.batch)
         is_steered = self._log_every > 0 and self._callbacks.steers
         self._waits_for_answer = is_steered and has_fixed_batch and strategy.effect not in ("asynchronous", "gossip")
@@ -134,7 +134,7 @@ class StepReporter:
         if self._targets.can_stop_early and self.monitor.reached is not None:  # resumed just before the stop
             self.agreement.post(StepRequest("target", first_step + 1))
         if self.is_leader():
-            with uncharged():
+            with untimed():
                 self._callbacks.on_start(first_step)
 
     def _open_agreement(self) -> StepAgreement:
@@ -157,7 +157,7 @@ class StepReporter:
         if self._log_every:
             self._meter.end_step(result)
         if self.logs(step):
-            with uncharged():
+            with untimed():
                 self._measurement = _StepMeasured(step, rank, self._meter.read(end))
         if step == self._first_step and self._targets.can_stop_early:
             self._first_step_log.post(FirstStepBegan(begin))
@@ -181,7 +181,7 @@ class StepReporter:
             self._measurement_log.post(self._measurement)
             self._measurement = None
         if self._is_leader():
-            with uncharged():
+            with untimed():
                 self._callbacks.on_step(step + 1)
         if self._waits_for_answer and self.logs(step):
             self._worker.pause()
@@ -201,7 +201,7 @@ class StepReporter:
     def checkpoint_saved(self, steps: int, path: Path) -> None:
         """Tell the callbacks of a complete checkpoint. Call on the one worker that has completed it."""
         evaluation = self.monitor.evaluations.get(steps - 1)
-        with uncharged():
+        with untimed():
             self._callbacks.on_checkpoint(SavedCheckpoint(step=steps, path=path, evaluation=evaluation))
 
     def abandon(self) -> None:
@@ -216,7 +216,7 @@ class StepReporter:
             return
         self._wait_until(lambda: all(self._is_measured(step) for step in self._measured if step < steps))
         self._log_measured_steps()
-        with uncharged():
+        with untimed():
             self._callbacks.on_end(steps, evaluation or None)
 
     def state_dict(self) -> dict[str, Any]:
@@ -272,7 +272,7 @@ class StepReporter:
                 self._process_entries(self._log.read())  # another worker has evaluated it
             if self._log is not None and self._waits_for_answer and not self._reads_every_step:
                 self._log.discard_old_entries()  # to measure this step, every worker has read the previous answer
-            with uncharged():
+            with untimed():
                 action = self._callbacks.on_log(self._combine(step, by_rank))
             if self._waits_for_answer or (action and self._reads_every_step):
                 steps = step + 1 if self._waits_for_answer else None

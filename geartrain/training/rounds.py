@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.roster import Roster, draw
 from geartrain.training.core.strategy import Strategy
@@ -87,8 +87,8 @@ def plan_clients(
             f"would have none.\n  give {num_clients} worker(s), or start a run whose task has more `clients`"
         )
 
-    if (strategy.participation < 1 or strategy.local_epochs is not None) and not strategy.can_sit_out:
-        raise StrategyError(f"{strategy} has no can_sit_out, so its workers must train in every step")
+    if (strategy.participation < 1 or strategy.local_epochs is not None) and not strategy.can_skip_steps:
+        raise StrategyError(f"{strategy} has no can_skip_steps, so its workers must train in every step")
     cohort_size = num_replicas
     if strategy.participation < 1:
         population = num_clients if residents is None else num_replicas
@@ -180,7 +180,7 @@ class Rounds:
         if self._roster is not None:
             self._roster.states.append(_LoopState(worker))
         if self.plan.residents is None:
-            with uncharged():
+            with untimed():
                 self._initial_state = self._copy_client_state()
 
     def begin_step(self, step: int) -> bool:
@@ -202,7 +202,7 @@ class Rounds:
         if not trains and isinstance(batches, ShardedBatches):
             batches.skip()
         elif not trains:
-            with uncharged():
+            with untimed():
                 batches.take()
         return trains
 
@@ -212,7 +212,7 @@ class Rounds:
             self._pace.end_step()
 
     @property
-    def reason_to_sit_out(self) -> str | None:
+    def reason_to_skip_step(self) -> str | None:
         """Why some workers may not train in a step, as words for an error. None if all always do."""
         if self._is_sampled:
             return f"with participation={self._strategy.participation}"
@@ -224,9 +224,9 @@ class Rounds:
             return "when the cluster's nodes die, leave or join"
         return None
 
-    def sitting_out(self) -> AbstractContextManager[None]:
+    def skipping(self) -> AbstractContextManager[None]:
         """Return the context of a step that this worker sits out. One that is no member spends no time on it."""
-        return nullcontext() if self._roster is None or self._roster.is_member else uncharged()
+        return nullcontext() if self._roster is None or self._roster.is_member else untimed()
 
     def _draw_cohort(self) -> None:
         plan = self.plan
@@ -255,7 +255,7 @@ class Rounds:
     def _start_reading(self) -> None:
         if isinstance(self._batches, ClientBatches) and self._replica in self._cohort:
             strategy = self._strategy
-            with uncharged():
+            with untimed():
                 self._batches.start_round(
                     self._cohort[self._replica],
                     list(self._cohort.values()),
@@ -269,7 +269,7 @@ class Rounds:
     def _copy_client_state(self) -> dict[str, Any]:
         if not isinstance(self._worker, HookedWorker):
             return {}
-        with uncharged():
+        with untimed():
             return copy.deepcopy(self._worker.step_hooks.client_state_dict())
 
     def _own_client_state(self) -> dict[str, Any]:
@@ -279,7 +279,7 @@ class Rounds:
 
     def _load_client_state(self, state: dict[str, Any]) -> None:
         if state and isinstance(self._worker, HookedWorker):
-            with uncharged():
+            with untimed():
                 self._worker.step_hooks.load_client_state_dict(copy.deepcopy(state))
 
     def _put_client_away(self) -> None:

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.metric_names import summarize_metrics
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checksum import tensor_checksum
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import as_dtensor_like, is_dtensor, local_tensor
 from geartrain.training.core.optimizer_step import OptimizerStep
@@ -112,7 +112,7 @@ class RunModel:
                 self._compare_real_replicas(steps)
             self.prepare_evaluation()
             return True
-        with uncharged():
+        with untimed():
             replicas = self._leave_replica()
             if replicas is None:
                 return False
@@ -175,14 +175,14 @@ class RunModel:
     def _mean_of_models(self) -> dict[str, Tensor]:
         if not self._names:
             return {}
-        with uncharged():
+        with untimed():
             return self._mean_of(self._worker.averaged_state_dict())
 
     def _mean_of(self, state: Mapping[str, Any]) -> dict[str, Tensor]:
         """Wait for the other workers, and return the mean of those entries of a state dict that differ among them."""
         if not self._names:
             return {}
-        with uncharged():
+        with untimed():
             replica = self._replica(state)
             if not self._ctx.control_plane.shares_memory:
                 return self._by_name(self._all_reduce(replica), state)
@@ -208,7 +208,7 @@ class RunModel:
             self._worker.pause()
             self._compare_real_replicas(steps, client)
             return
-        with uncharged():
+        with untimed():
             replicas = self._leave_replica(client)
             if replicas is not None:
                 self._compare_simulated_replicas(steps, replicas)
@@ -227,7 +227,7 @@ class RunModel:
                     self.own_model_metrics[replica.client] = evaluate_client(self._task, model, data)
         self._summarize(steps, scores)
 
-    @uncharged()
+    @untimed()
     def _compare_real_replicas(self, steps: int, client: int | None = None) -> None:
         replica = self._replica(self._worker.averaged_state_dict())
         differing, _ = self._compare_checksums(replica if replica.weight else replace(replica, tensors={}))

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss_group import loss_group
@@ -52,7 +52,7 @@ def measure_step_times(ctx: Context, task: Task, num_samples: int) -> list[float
 
 
 def _time_task(ctx: Context, task: Task, num_samples: int) -> float:
-    with uncharged():
+    with untimed():
         model = task.build_model(ctx.seed).to(ctx.device)
         batch = task.example_batch(num_samples).to(ctx.device)
 

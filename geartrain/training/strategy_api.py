@@ -5,11 +5,11 @@ returns `StepHooks`, which run at fixed points of each training step. Strategies
 these from a `BucketExchange` with `bucketed_hooks`. Strategies that need servers or their own training step override
 `bind` and return a `Worker` or a `Service`.
 
-Building blocks for analytical cost models are in `geartrain.distributed.cost_terms`.
+Building blocks for analytical cost models are in `geartrain.simulator.costs.terms`.
 """
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster.placement import ServicePlacement
+from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import (
     BucketExchange,

@@ -24,16 +24,15 @@ from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView
-from geartrain.perf.capture.compute_accounting import force_op_timing, uncharged
-from geartrain.perf.cluster.batch_split import describe_batch_split, split_global_batch
-from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.training.batch_split import describe_batch_split, split_global_batch
 from geartrain.training.callbacks import Callback
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, check_whole_replicas
 from geartrain.training.checkpoint.final_model import write_final_weights, write_unsharded_weights
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager
 from geartrain.training.compilation import CompiledBlocks
 from geartrain.training.core.backward import first_element
+from geartrain.training.core.compute_accounting import force_op_timing, untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import LoopEvent
 from geartrain.training.core.deferred_read import DeferredRead
@@ -81,6 +80,7 @@ from geartrain.training.task.rng import seed_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import check_shards_can_be_shared
 from geartrain.training.task_host import QuorumConfig, TaskHost, describe_rounds
+from geartrain.training.trace.rank_log import RunRecord
 
 logger = logging.getLogger(__name__)
 
@@ -237,7 +237,7 @@ class Trainer:
     @property
     def has_changing_members(self) -> bool:
         """Whether simulated nodes may come and go without a restart. Synchronized batch norm needs all of them."""
-        return self.strategy.can_sit_out and not self.task.sync_batch_norm
+        return self.strategy.can_skip_steps and not self.task.sync_batch_norm
 
     def client_plan(self, num_workers: int) -> ClientPlan:
         """Return how the task's clients are spread over the workers."""
@@ -296,7 +296,7 @@ class Trainer:
         batch_sizes = None
         if ctx.role == "worker":
             batch_sizes = self.local_batch_sizes(ctx)
-            with uncharged():
+            with untimed():
                 rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
         if self.quorum is not None:
             ctx.join_quorum(self.quorum.lighthouse, self.quorum.timeout, self.quorum.seed)
@@ -428,7 +428,7 @@ class _WorkerLoop:
         self._worker = worker
         self._checkpoint_manager = checkpoint_manager
         self._batch_sizes = batch_sizes
-        with uncharged():  # only the first rank in a process loads the dataset, so do not count that time
+        with untimed():  # only the first rank in a process loads the dataset, so do not count that time
             self._batches = make_worker_batches(trainer, ctx, batch_sizes)
             if isinstance(worker, PreparesData):
                 worker.prepare_data(self._batches)
@@ -460,14 +460,14 @@ class _WorkerLoop:
         self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
         self._data_group = None  # the workers that run the same forward passes on the other shards of the batch
         may_communicate = trainer.task.sync_batch_norm or not ctx.uses_meta_tensors
-        has_fixed_passes = trainer.strategy.can_sit_out or not trainer.strategy.requirements.dynamic_batch_size
+        has_fixed_passes = trainer.strategy.can_skip_steps or not trainer.strategy.requirements.dynamic_batch_size
         if may_communicate and has_fixed_passes:
             list_groups = partial(list_data_parallel_groups, trainer.strategy, ctx.num_workers)
             rank_groups = ctx.control_plane.compute_once(("data groups", str(trainer.strategy)), list_groups)
             self._data_group = join_own_group(ctx, rank_groups)
         self._loss_group: ProcessGroup | RankView | None = self._data_group
-        if self._data_group is not None and rounds.reason_to_sit_out is not None:
-            self._loss_group = without_collectives(self._data_group, rounds.reason_to_sit_out)
+        if self._data_group is not None and rounds.reason_to_skip_step is not None:
+            self._loss_group = without_collectives(self._data_group, rounds.reason_to_skip_step)
         self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
         if trainer.task.sync_batch_norm:
             self._batch_norm_mode = SyncBatchNormMode(self._data_group)
@@ -538,7 +538,7 @@ class _WorkerLoop:
                     result = replace(result, loss=self._losses[-1], deferred_loss=None)
             reporter.end_step(step, result, begin, end)
             if reporter.evaluates(step):
-                with force_op_timing() if self._targets.charge_evaluation else uncharged():
+                with force_op_timing() if self._targets.charge_evaluation else untimed():
                     self._evaluate(step, end)
             reporter.run_callbacks(step)
             requested = reporter.take_due_requests(step)
@@ -638,7 +638,7 @@ class _WorkerLoop:
         self._run_model.prepare_evaluation()
         if not self._reporter.is_leader() or self._ctx.uses_meta_tensors:
             return {}
-        with uncharged(), self._run_model.evaluation_model() as model:
+        with untimed(), self._run_model.evaluation_model() as model:
             self._run_model.evaluate_clients(model)
             metrics = self._compute_metrics(model)
             if trainer.evaluate_training_set and not metrics and trainer.task.num_train_samples():
@@ -686,8 +686,8 @@ class _WorkerLoop:
             with self._batch_norm_mode, loss_group(self._loss_group):
                 result = self._guard.step(step, self._batches)
         else:
-            with self._rounds.sitting_out():
-                result = self._guard.sit_out(step)
+            with self._rounds.skipping():
+                result = self._guard.skip_step(step)
         self._average.update()
         self._rounds.end_step()
         self._complete_before_pause(step)
@@ -729,7 +729,7 @@ class _WorkerLoop:
     def _read_nonfinite_flag(self) -> DeferredRead | float:
         if self._ctx.uses_meta_tensors:
             return 0.0
-        with uncharged():
+        with untimed():
             flag = first_element(self._nonfinite_flag_param.detach())
             return DeferredRead(flag) if self._defers_reads and flag.is_cuda else flag.item()
 
@@ -785,7 +785,7 @@ class _WorkerLoop:
             if self._targets.charge_evaluation:
                 ctx.clock.now()  # who pays depends on the network, and a run that reads the clock is not replayed
         if evaluates and self._monitor.last_evaluated_step < step:
-            with uncharged(), self._run_model.evaluation_model() as model:
+            with untimed(), self._run_model.evaluation_model() as model:
                 metrics = self._compute_metrics(model)
                 timestamp = self._now("step end") if self._targets.charge_evaluation else step_end
                 crossing = self._crossing(metrics)
@@ -802,7 +802,7 @@ class _WorkerLoop:
         folder = self._trainer.target_weights_folder
         if folder is None:
             return
-        with force_op_timing(False), uncharged():  # takes no virtual time, even if evaluation does
+        with force_op_timing(False), untimed():  # takes no virtual time, even if evaluation does
             state_dict = {}
             for name, value in model.state_dict().items():
                 if isinstance(value, Tensor):

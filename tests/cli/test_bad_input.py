@@ -102,7 +102,7 @@ def test_invalid_cluster_file_is_rejected(old, new, words, capsys, workdir):
 
 
 FAILING = """
-from geartrain.models.tasks.digits import Digits
+from geartrain.tasks.digits import Digits
 
 class Base(Digits):
     name = "failing"

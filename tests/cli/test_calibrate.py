@@ -5,10 +5,10 @@ import json
 import pytest
 
 import geartrain as gt
-from geartrain.calibration.benchmark_runners import EngineBenchmarkRunner
 from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
 from geartrain.common.options import Option
-from geartrain.perf.cluster import find_provenance, load_cluster
+from geartrain.simulator.calibration.benchmark_runners import EngineBenchmarkRunner
+from geartrain.simulator.cluster import find_provenance, load_cluster
 from tests.cli.calls import named_options, rejection, run_cli
 
 OFFICE = ["calibrate", "--engine", "simulated", "--cluster", "examples/clusters/slow-office.toml"]
@@ -92,7 +92,9 @@ def test_existing_files_require_overwrite_flag(tmp_path, capsys):
 def test_options_conflicting_with_launcher_are_rejected(monkeypatch):
     for name, value in {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("geartrain.calibration.calibrate.script_context", lambda: type("Ctx", (), {"num_workers": 2})())
+    monkeypatch.setattr(
+        "geartrain.simulator.calibration.calibrate.script_context", lambda: type("Ctx", (), {"num_workers": 2})()
+    )
     assert rejection("calibrate", "--workers", "3").options == (Option("workers", 3),)
     assert rejection(*OFFICE).options == (Option("engine", "simulated"),)
 

@@ -14,7 +14,7 @@ from tests.printed_text import unwrapped
 COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "ddp", "--workers", "2")
 FILE = """
 import os, sys, threading
-from geartrain.models.tasks.digits import Digits
+from geartrain.tasks.digits import Digits
 
 class Own(Digits):
     name = "own"

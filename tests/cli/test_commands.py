@@ -12,10 +12,10 @@ from geartrain.common.errors import (
     TaskError,
     UnknownNameError,
 )
-from geartrain.run.compare import compare
+from geartrain.tuning.compare import compare
 from tests.cli.calls import assert_rejected, run_cli
 from tests.printed_text import unwrapped
-from tests.run.compare.fakes import FakeEngine, grid
+from tests.tuning.compare.fakes import FakeEngine, grid
 
 BASE = ["compare", "--task", "digits"]
 
@@ -75,7 +75,7 @@ def test_user_error_prints_one_message_with_flags(capsys):
 
 
 def test_too_few_devices_are_rejected(capsys, workdir):
-    preset = resources.files("geartrain.perf.cluster") / "presets" / "ethernet-1g.toml"
+    preset = resources.files("geartrain.simulator.cluster") / "presets" / "ethernet-1g.toml"
     (workdir / "two.toml").write_text(preset.read_text().replace('count = "any"', "count = 2"))
     code, out, err = run_cli(capsys, *BASE, "--cluster", "two.toml", "--workers", "2,3", "--strategies", "ddp")
     assert code == 2 and "3 workers need 3 devices" in err and out == ""

@@ -6,9 +6,9 @@ import json
 import pytest
 
 from geartrain.cli.main import main
-from geartrain.display.charts import BEST_RUN_LABEL_PREFIX
+from geartrain.reports.charts import BEST_RUN_LABEL_PREFIX
 from tests.printed_text import unwrapped
-from tests.results.html_helpers import ParsedHtml
+from tests.reports.html_helpers import ParsedHtml
 
 STRATEGIES = "parameter_server,peer_to_peer:kind=broadcast,ddp:exchange=ring"
 

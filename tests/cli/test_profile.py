@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from geartrain.perf.compute.models import OpCost
-from geartrain.perf.compute.parser import parse_compute
-from tests.calibration.test_trace_import import DEVICE, GPU_EVENTS
+from geartrain.simulator.compute.models import OpCost
+from geartrain.simulator.compute.parser import parse_compute
 from tests.cli.calls import named_options, rejection, run_cli
+from tests.simulator.calibration.test_trace_import import DEVICE, GPU_EVENTS
 
 
 @pytest.fixture

@@ -1,14 +1,14 @@
 """Tests that cached results are reused for identical inputs and never for different ones."""
 
 from geartrain.common.cache import IdentityKey, LRUCache
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.compute.models import ConstantCompute, MeasuredCompute, step_times
-from geartrain.perf.compute.op_table import TimingTable
-from geartrain.perf.step_cost import Traffic, sum_traffic
-from geartrain.perf.workload.spec import Layer, Workload
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import ConstantCompute, MeasuredCompute, step_times
+from geartrain.simulator.compute.op_table import TimingTable
+from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.step_cost import Traffic, sum_traffic
+from geartrain.simulator.workload.spec import Layer, Workload
 
 CLUSTER = load_cluster("ethernet-10g")
 DEVICE = CLUSTER.nodes[0].device

@@ -10,7 +10,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from geartrain.common.data_pickler import DataPickler
 from geartrain.common.lazy_pickle import LazyPickledData, use_lazy_pickle_folder
-from tests.engines.small_task import small_task
+from tests.runtime.small_task import small_task
 
 VALUES = np.arange(50_000, dtype=np.float32)
 VIEWS = {

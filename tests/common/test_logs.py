@@ -6,7 +6,7 @@ import multiprocessing
 import pytest
 
 from geartrain.common.logs import log_to_stderr
-from geartrain.engines.launch.child_processes import ChildProcess
+from geartrain.runtime.launch.child_processes import ChildProcess
 
 logger = logging.getLogger("geartrain.example")
 

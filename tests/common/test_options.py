@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.options import Option, Placeholder, on_command_line, options_as_flags
-from geartrain.engines.launch.child_processes import ChildProcess
+from geartrain.runtime.launch.child_processes import ChildProcess
 
 
 @pytest.mark.parametrize(

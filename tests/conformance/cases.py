@@ -9,8 +9,8 @@ from pathlib import Path
 
 import geartrain
 from geartrain.common.errors import StrategyError
-from geartrain.engines.base import Engine
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.runtime.base import Engine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.training.core.strategy import Equivalence, Strategy, TrainingEffect
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
@@ -186,7 +186,7 @@ _add_cases_of_papers()
 
 
 def real_engine() -> Engine:
-    from geartrain.engines.real.engine import RealEngine  # its processes need what only this engine imports
+    from geartrain.runtime.real.engine import RealEngine  # its processes need what only this engine imports
 
     return RealEngine()
 

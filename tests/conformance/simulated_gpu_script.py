@@ -13,20 +13,20 @@ from dataclasses import asdict, dataclass, field
 
 import torch
 import torch.distributed as dist
-from torch import nn
-from torch.utils.data import TensorDataset
-
-import geartrain
-from geartrain.engines.launch import cuda_timestamps
-from geartrain.engines.real.logging_process_group import RecordingGroup
-from geartrain.perf.capture import compute_accounting
-from geartrain.strategies import parse
-from geartrain.training.task.rng import fork_rng
 from geartrain.user_scripts.fake_cuda import events, rng, sanitizer
 from geartrain.user_scripts.ranks.gpu_timing import SimulatedGpu
 from geartrain.user_scripts.ranks.launch import _JobContext
 from geartrain.user_scripts.ranks.process_group import SchedulerBackedProcessGroup
 from geartrain.user_scripts.ranks.scheduler_client import get_client
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import geartrain
+from geartrain.runtime.launch import cuda_timestamps
+from geartrain.runtime.real.logging_process_group import RecordingGroup
+from geartrain.strategies import parse
+from geartrain.training.core import compute_accounting
+from geartrain.training.task.rng import fork_rng
 from tests.conformance.cases import SPECIALIZED_TASKS
 from tests.conformance.tasks import CurveFitTask
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tasks.digits import Digits
+from geartrain.tasks.digits import Digits
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task

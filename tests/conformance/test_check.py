@@ -10,7 +10,7 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.cli.main import main
-from geartrain.prediction.simulated_cost import NON_PERIODIC_TRAFFIC_WARNING
+from geartrain.simulator.prediction.simulated_cost import NON_PERIODIC_TRAFFIC_WARNING
 from geartrain.training.strategy_api import Equivalence, StepHooks, Strategy
 from tests.training.task.parts import INPUTS, LABELS, make_task, network
 

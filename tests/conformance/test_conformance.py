@@ -6,17 +6,17 @@ import pytest
 import torch
 
 from geartrain.common.errors import NonFiniteLossError
-from geartrain.engines.simulated import op_cost_cache
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.run.conformance.checks import ConformanceSuite
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.simulated import op_cost_cache
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.tasks.digits import Digits
 from geartrain.training.core.strategy import Equivalence
 from geartrain.training.trainer import Trainer
+from geartrain.tuning.conformance.checks import ConformanceSuite
+from geartrain.tuning.layout_search.base import LayoutSearch
 from tests.conformance.cases import (
     CONVERGENCE_STEPS,
     EXEMPTIONS,

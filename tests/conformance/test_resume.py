@@ -12,10 +12,9 @@ from torch import nn
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.written_files import RECORD_FILE
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.compute.models import Roofline
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.checkpoint.files import (
     latest_checkpoint,
@@ -24,6 +23,7 @@ from geartrain.training.checkpoint.files import (
     read_checkpoint_metadata,
 )
 from geartrain.training.checkpoint.manager import CheckpointConfig, read_rank_state
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import (
     check_applies,

@@ -8,10 +8,10 @@ import math
 from collections import defaultdict
 
 import pytest
-
-from geartrain.perf.compute.models import ConstantCompute
-from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.user_scripts.ranks.run import simulate_script
+
+from geartrain.simulator.compute.models import ConstantCompute
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 from tests.conformance import simulated_gpu_script
 from tests.conformance.harness import CLUSTER
 

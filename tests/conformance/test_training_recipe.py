@@ -11,8 +11,8 @@ from torch.utils.data import default_collate
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import general_strategies, parse
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.manager import CheckpointConfig

@@ -15,7 +15,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.run.conformance import trial
+from geartrain.tuning.conformance import trial
 
 pytestmark = pytest.mark.trial
 
@@ -165,7 +165,7 @@ def test_lost_state_is_noted_at_the_start_and_a_warning_after_resuming(model, di
 
 
 def test_resuming_does_not_repeat_what_the_first_step_saved(tmp_path):
-    probe = "from geartrain.engines.launch.landlock import restrict_writes; restrict_writes([])"
+    probe = "from geartrain.runtime.launch.landlock import restrict_writes; restrict_writes([])"
     if subprocess.run([sys.executable, "-c", probe], check=False, capture_output=True).returncode:
         pytest.skip("no sandbox works here, so the trial can write")
 

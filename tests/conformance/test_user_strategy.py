@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from geartrain.common.errors import StrategyError, UnknownNameError
-from geartrain.models.tasks.digits import Digits
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from tests.conformance import test_conformance as suite
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import train

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from geartrain.papers.shared.graph.networks import import_graph_library
-from tests.calibration.test_trace_import import GPU_EVENTS
+from tests.simulator.calibration.test_trace_import import GPU_EVENTS
 
 
 def models_and_texts(request):

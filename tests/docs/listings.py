@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from geartrain.cli.strategy_description import _collect_option_docs, _split_docstring
 from geartrain.common import errors
-from geartrain.models.tasks.registry import TASKS
-from geartrain.perf.cluster import device, injected_faults, list_presets, load_cluster, overrides, spec
+from geartrain.simulator.cluster import device, injected_faults, list_presets, load_cluster, overrides, spec
 from geartrain.strategies import STRATEGY_REGISTRY
+from geartrain.tasks.registry import TASKS
 from tests.docs.markdown import docstring_to_markdown, markdown_table, replace_block
 from tests.docs.pages import ROOT
 

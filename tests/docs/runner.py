@@ -12,7 +12,7 @@ import pytest
 from geartrain.cli.main import main
 from tests.docs.excerpts import assert_is_excerpt, rewrite
 from tests.docs.pages import ROOT, Example, path_of
-from tests.engines.launch.launching import free_port
+from tests.runtime.launch.launching import free_port
 
 DOES_NOT_FIT = "# does not fit"
 _SHOWN_FAILURE = re.compile(r"^([A-Z][a-z]+[A-Z]\w+: |\d+ errors?, |Does not fit|No run finished)", re.MULTILINE)

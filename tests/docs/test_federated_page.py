@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.distributed.servers.asynchronous import AsyncServerService
-from geartrain.perf.cluster import InjectedFault
+from geartrain.simulator.cluster import InjectedFault
+from geartrain.strategies.servers.asynchronous import AsyncServerService
 from geartrain.training.core.roster import draw
 from tests.docs.pages import PAGES, find_examples
 from tests.training.test_rounds import CLUSTER, LOCAL_BATCH, build, client_data, loss, regression, train, weights

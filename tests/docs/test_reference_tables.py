@@ -5,13 +5,13 @@ import os
 
 import pytest
 import typer
+from geartrain.user_scripts.check.checker import _RULES_WITHOUT_VALUES
+from geartrain.user_scripts.records.findings import FINDING_RULES
 
 import geartrain as gt
 from geartrain.cli.app import app
-from geartrain.models.presets import PRESETS
-from geartrain.perf.graph.framework_profiles import list_frameworks, load_framework
-from geartrain.user_scripts.check.checker import _RULES_WITHOUT_VALUES
-from geartrain.user_scripts.records.findings import FINDING_RULES
+from geartrain.simulator.graph.framework_profiles import list_frameworks, load_framework
+from geartrain.simulator.models.presets import PRESETS
 from tests.docs.markdown import GENERATED, generated_block, markdown_table
 from tests.docs.pages import PAGES, path_of
 

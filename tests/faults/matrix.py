@@ -18,14 +18,14 @@ from pathlib import Path
 import pytest
 
 from geartrain.common.errors import RunError
-from geartrain.engines.emulated.engine import EmulatedEngine
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.emulated.engine import EmulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.checkpoint.files import latest_checkpoint, list_checkpoints
 from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trainer import Trainer
 from tests.faults.task import DAMAGED, FULL_DISK, RANK, SLOW_STEP_SECONDS, STEP, FaultyTask
 

@@ -13,19 +13,19 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from geartrain.user_scripts.fake_cuda import rng
+from geartrain.user_scripts.ranks.context import RankProcessContext
+from geartrain.user_scripts.ranks.run import simulate_script
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
-from geartrain.engines.real.quorum import membership
-from geartrain.engines.real.quorum.lighthouse import Lighthouse
-from geartrain.engines.real.quorum.membership import TorchftQuorum
-from geartrain.perf.compute.models import ConstantCompute
-from geartrain.perf.trace.rank_log import RankLog
-from geartrain.user_scripts.fake_cuda import rng
-from geartrain.user_scripts.ranks.context import RankProcessContext
-from geartrain.user_scripts.ranks.run import simulate_script
+from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
+from geartrain.runtime.quorum import membership
+from geartrain.runtime.quorum.lighthouse import Lighthouse
+from geartrain.runtime.quorum.membership import TorchftQuorum
+from geartrain.simulator.compute.models import ConstantCompute
+from geartrain.training.trace.rank_log import RankLog
 from tests.conformance.harness import CLUSTER
 from tests.conformance.simulated_gpu_script import before, draw_as_on_cpu, sanitize, seen
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 
-from geartrain.models.tasks.digits import Digits
+from geartrain.tasks.digits import Digits
 from geartrain.training.task.batch import Batch, Batches
 
 RANK, STEP = 1, 3

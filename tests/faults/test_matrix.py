@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.engines.emulated.support import emulation_skip_reason
 from tests.faults.matrix import ENGINES, FAULTS, STRATEGIES, CellResult, Fault, run_cell
+from tests.simulator.emulated.support import emulation_skip_reason
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "benchmarks" / "RESULTS.md"

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 import pytest
 
 from benchmarks.common.results import ROOT
-from geartrain.engines.real.quorum.lighthouse import loopback_lighthouse
+from geartrain.runtime.quorum.lighthouse import loopback_lighthouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.multi, pytest.mark.timeout(900)]
 

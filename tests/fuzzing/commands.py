@@ -19,8 +19,8 @@ from pathlib import Path
 
 from geartrain.cli.main import main
 from geartrain.common.resource_limits import MAX_RANKS
-from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR
-from geartrain.perf.trace.run_files import checksummed_json
+from geartrain.simulator.compute.device_profile import BUILTIN_PROFILES_DIR
+from geartrain.training.trace.run_files import checksummed_json
 from tests.fuzzing import mutations
 
 ROOT = Path(__file__).parents[2]
@@ -94,8 +94,8 @@ def _toml(name, *patterns):
     return written
 
 
-_cluster = _toml("cluster.toml", "examples/clusters/*.toml", "geartrain/perf/cluster/presets/*.toml")
-_device = _toml("device.toml", "geartrain/perf/cluster/devices/*.toml")
+_cluster = _toml("cluster.toml", "examples/clusters/*.toml", "geartrain/simulator/cluster/presets/*.toml")
+_device = _toml("device.toml", "geartrain/simulator/cluster/devices/*.toml")
 
 
 def cluster(random, folder):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR
+from geartrain.simulator.compute.device_profile import BUILTIN_PROFILES_DIR
 from tests.fuzzing.commands import MODEL, QWEN2, RUN, call, edit_file, write_comparison
 from tests.printed_text import unwrapped
 

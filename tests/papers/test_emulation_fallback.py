@@ -1,9 +1,9 @@
 """An experiment that emulates a network must finish where that is not possible."""
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated import supervisor_client
 from geartrain.papers.catalog import run_experiment
 from geartrain.papers.shared.lab import Lab
+from geartrain.simulator.emulated import supervisor_client
 
 
 class SmallLab(Lab):

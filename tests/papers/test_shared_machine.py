@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.shared.shared_machine import SharedMachine
-from geartrain.perf.cluster import load_cluster
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 
 
 def count_in_turns(ctx):

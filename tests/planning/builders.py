@@ -1,8 +1,8 @@
 """Handwritten workloads and clusters for planner tests, which avoid tracing a model."""
 
-from geartrain.perf.cluster.files import parse_cluster
-from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.planning.types import PlanRequest
+from geartrain.simulator.cluster.files import parse_cluster
+from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 
 MIB, GIB = 2**20, 2**30
 

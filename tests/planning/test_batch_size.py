@@ -5,15 +5,15 @@ from dataclasses import replace
 import pytest
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.models.workload_options import parse_workload_spec, resolve_workload_options
-from geartrain.models.workloads import get_workload
-from geartrain.perf.workload.transforms import with_activation_checkpointing
 from geartrain.planning import batch_size
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import search
-from geartrain.prediction.simulated import simulate
+from geartrain.simulator.models.workload_options import parse_workload_spec, resolve_workload_options
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.prediction.simulated import simulate
+from geartrain.simulator.workload.transforms import with_activation_checkpointing
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.search_space import LayoutSearchSpace
+from geartrain.tuning.layout_search.space import LayoutSearchSpace
 from tests.planning import builders
 
 SMALL_GPT = "gpt2:num_layers=8,hidden_size=96,vocab_size=128,dtype=fp32"

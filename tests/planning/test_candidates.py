@@ -4,7 +4,7 @@ import pkgutil
 
 import geartrain as gt
 from geartrain.common.parts import part_entry_points
-from geartrain.prediction.analytical import predict
+from geartrain.simulator.prediction.analytical import predict
 from tests.planning import builders
 
 

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
-from geartrain.models.hf_config_file import block_hf_hub_requests
-from geartrain.models.hf_download import load_hf_config
-from geartrain.models.tasks.causal_lm.documents import load_documents
 from geartrain.planning.summary import time_and_cost_table
-from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK
+from geartrain.simulator.models.hf_config_file import block_hf_hub_requests
+from geartrain.simulator.models.hf_download import load_hf_config
+from geartrain.tasks.causal_lm.documents import load_documents
+from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK
 from tests.planning.cli.test_plan import run
 from tests.planning.test_job_length import LAYERS, write_records
 from tests.printed_text import unwrapped

@@ -9,7 +9,7 @@ import torch
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
-from geartrain.models.workloads import get_workload
+from geartrain.simulator.models.workloads import get_workload
 
 ONE_GPU = {"gpu": "a100", "workers": 1, "batch": 8, "framework": "transformers"}
 GPT2 = "gpt2:num_layers=1,seq_len=128"

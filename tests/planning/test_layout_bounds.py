@@ -7,14 +7,14 @@ import pytest
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
-from geartrain.models.workloads import get_workload
-from geartrain.perf.cluster import load_cluster, typical_cluster
-from geartrain.perf.graph.framework_profiles import parse_framework
 from geartrain.planning.layout_bounds import LayoutBounds
 from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
-from geartrain.strategies.model_parallel.search_space import (
+from geartrain.simulator.cluster import load_cluster, typical_cluster
+from geartrain.simulator.graph.framework_profiles import parse_framework
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.tuning.layout_search.space import (
     LAYOUTS_BY_FRAMEWORK,
     CandidateLayout,
     LayoutSearchSpace,

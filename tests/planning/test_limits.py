@@ -10,11 +10,11 @@ import geartrain as gt
 from geartrain.common.amounts import parse_dollars
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.perf.cluster.gpu_prices import load_list_prices
 from geartrain.planning.limits import WIDE_RANGE_REASON, Limits, choose_job, explain_rejected_hardware
 from geartrain.planning.quantities import parse_deadline
 from geartrain.planning.rental_cost import SAME_COST_RATIO
-from geartrain.prediction.error_range import ErrorRange
+from geartrain.simulator.cluster.gpu_prices import load_list_prices
+from geartrain.simulator.prediction.error_range import ErrorRange
 
 ERRORS = ErrorRange(low=0.9, high=1.3, causes=())
 JOB = {"workload": "gpt2:num_layers=2", "workers": 1, "batch": 8, "tokens": "1B", "framework": "transformers"}

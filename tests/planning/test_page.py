@@ -1,9 +1,9 @@
 """The page of a plan shows what the planner computed."""
 
 import geartrain as gt
-from geartrain.display.number_format import format_dollars, format_duration
+from geartrain.common.number_format import format_dollars, format_duration
 from geartrain.planning import page
-from tests.results.html_helpers import ParsedHtml
+from tests.reports.html_helpers import ParsedHtml
 
 
 def test_every_gpu_count_is_in_the_chart_and_the_table(monkeypatch):

@@ -12,8 +12,8 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.common.options import Option
-from geartrain.perf.cluster import typical_cluster
 from geartrain.planning.timeline import step_timeline_figure
+from geartrain.simulator.cluster import typical_cluster
 from tests.planning.cli.test_plan import run
 
 LLAMA = "llama3-8b:num_layers=8,seq_len=4096"

@@ -6,13 +6,13 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.capture import compute_accounting
-from geartrain.perf.cluster.files import parse_cluster
-from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, OpCost
+from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.planning import scaling_bounds
+from geartrain.simulator.cluster.files import parse_cluster
+from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, OpCost
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.training.core import compute_accounting
 
 RATE = 1e9
 CLUSTER = parse_cluster("""

@@ -6,8 +6,8 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
-from geartrain.display.number_format import format_number
-from geartrain.models.workloads import get_workload
+from geartrain.common.number_format import format_number
+from geartrain.simulator.models.workloads import get_workload
 
 TEXT = {"workload": "gpt2", "gpu": "h100", "workers": 1, "batch": 8, "framework": "transformers"}
 

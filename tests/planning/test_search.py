@@ -11,16 +11,16 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
-from geartrain.perf.workload.spec import Block
 from geartrain.planning import explanation, reranking, scaling_bounds, search_space
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import plan, tune_strategy_options
 from geartrain.planning.types import PlanCandidate
-from geartrain.prediction.analytical import predict
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.workload.spec import Block
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import replace_options
+from geartrain.tuning.layout_search.evaluator import LayoutEvaluator
 from tests.planning import builders
 
 

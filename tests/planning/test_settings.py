@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.models.workloads import get_workload
-from geartrain.perf.cluster import typical_cluster
-from geartrain.perf.graph.framework_profiles import EAGER, parse_framework
-from geartrain.perf.workload.spec import LoRASettings
 from geartrain.planning import settings
+from geartrain.simulator.cluster import typical_cluster
+from geartrain.simulator.graph.framework_profiles import EAGER, parse_framework
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.workload.spec import LoRASettings
 from geartrain.strategies import parse
-from tests.prediction.toy_setup import language_model, make_spec, workload
+from tests.simulator.prediction.toy_setup import language_model, make_spec, workload
 
 
 def test_options_change_only_for_a_workload_that_was_named():

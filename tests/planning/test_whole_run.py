@@ -8,11 +8,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster import LinkSpec, Star
 from geartrain.planning.types import PlanCandidate
+from geartrain.simulator.cluster import LinkSpec, Star
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from tests.engines.emulated.support import cluster
+from tests.simulator.emulated.support import cluster
 
 BYTES_PER_SECOND = 2.5e6
 HOSTS = cluster(Star(link=LinkSpec(bandwidth="20 Mbit/s", latency="0 s")), 2)

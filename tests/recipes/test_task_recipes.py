@@ -9,8 +9,8 @@ from torch.optim import swa_utils
 
 import geartrain as gt
 from geartrain.common.errors import TaskError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from tests.recipes import recipes
 
 DILOCO = f"diloco:period={recipes.DILOCO_PERIOD}"

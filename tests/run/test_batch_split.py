@@ -6,11 +6,11 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster import NodeOverride, Overrides
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster import NodeOverride, Overrides
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from geartrain.training.trainer import Trainer
 
 SLOW = load_cluster("ethernet-25g").model_copy(

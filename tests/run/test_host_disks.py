@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 from geartrain.training.checkpoint.files import list_checkpoints
-from tests.engines.launch.launching import ROOT, free_port
+from tests.runtime.launch.launching import ROOT, free_port
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 

@@ -2,12 +2,12 @@
 
 import math
 
-from geartrain.perf.trace.rank_log import StepLogEntry
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.results.run_result import RunResult
 from geartrain.run.measurements import with_measurements
-from tests.perf.trace.logs import rank, record, straggler_run
-from tests.results.run_folders import make_record
+from geartrain.training.results.run_result import RunResult
+from geartrain.training.trace.rank_log import StepLogEntry
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
+from tests.reports.run_folders import make_record
+from tests.training.trace.logs import rank, record, straggler_run
 
 
 def measure(run):

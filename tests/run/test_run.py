@@ -8,9 +8,9 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, UnknownNameError
-from geartrain.models.workloads import get_workload
-from geartrain.perf.cluster import dump_cluster, load_cluster
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.cluster import dump_cluster, load_cluster
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.models.workloads import get_workload
 
 ROOT = Path(__file__).parents[2]
 

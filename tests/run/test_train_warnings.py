@@ -8,8 +8,8 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.run.conformance.trial import RESUME_WARNING, UNREPEATABLE_WARNING
 from geartrain.run.learning import loss_warnings
+from geartrain.tuning.conformance.trial import RESUME_WARNING, UNREPEATABLE_WARNING
 from tests.training.task.parts import cross_entropy, make_task, network
 
 train = partial(gt.train, workers=2, batch=8, steps=4, engine="simulated", cluster="ethernet-10g")

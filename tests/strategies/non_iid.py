@@ -1,7 +1,7 @@
 """A helper that trains a task on several simulated workers, whose data may differ."""
 
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.compute.models import ComputeModel
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Service

@@ -1,13 +1,13 @@
 """Helpers that time local-update rounds on meta tensors, at a chosen all-reduce to compute ratio."""
 
-from geartrain.distributed import cost_terms
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.papers.shared.setups import changed_cluster, uniform_workload
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 
 NUMEL = 4_000_000

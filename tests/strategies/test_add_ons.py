@@ -9,8 +9,8 @@ import pytest
 import geartrain
 from geartrain.cli import listings
 from geartrain.common.errors import UnknownNameError
-from geartrain.models.tasks.registry import TASKS, get_task
 from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.tasks.registry import TASKS, get_task
 
 EXAMPLE = Path(__file__).parent / "add_on"
 

@@ -15,15 +15,15 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from geartrain.comm.codecs.low_rank import LowRank
+from geartrain.comm.codecs.qsgd import QSGDCodec
+from geartrain.comm.codecs.random_k import RandomK
+from geartrain.comm.codecs.terngrad import SharedTernGradCodec, TernGradCodec
 from geartrain.common.errors import IncompatibleComponents, StrategyError
-from geartrain.distributed.compression.low_rank import LowRank
-from geartrain.distributed.compression.qsgd import QSGDCodec
-from geartrain.distributed.compression.random_k import RandomK
-from geartrain.distributed.compression.terngrad import SharedTernGradCodec, TernGradCodec
-from geartrain.run.conformance.checks import ConformanceSuite
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
+from geartrain.tuning.conformance.checks import ConformanceSuite
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, StepRunner, predicted_traffic, run, sent_per_step
 from tests.conformance.test_simulated_gpus import nccl_threads, simulate, unmatched_nccl_calls

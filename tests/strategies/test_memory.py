@@ -2,13 +2,13 @@
 
 import pytest
 
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.memory import total_bytes, worker_memory
-from geartrain.perf.rank_memory import rank_memory
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.memory import total_bytes, worker_memory
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.rank_memory import rank_memory
 from geartrain.strategies import parse
+from geartrain.tasks.registry import get_task
 
 CLUSTER = load_cluster("ethernet-10g")
 WORKERS, BATCH = 4, 64

@@ -14,7 +14,7 @@ from geartrain.strategies import STRATEGY_REGISTRY, options, parse
 from geartrain.training.core.strategy_options import OptionGroup
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
-from tests.distributed.parallel.reference import mlp_recipe, residual_mlp
+from tests.strategies.model_parallel.reference import mlp_recipe, residual_mlp
 
 PRESETS = ["pipeline:pp=2", "tensor_parallel:tp=2", "megatron:pp=2"]
 WORKLOAD = "gpt2:num_layers=2,seq_len=64,dtype=fp32"

@@ -5,10 +5,10 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.harness import StepRunner, run
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask

@@ -4,7 +4,6 @@ import threading
 from collections import defaultdict
 from types import SimpleNamespace
 
-from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.control_plane import (
     CONTROL_LOG_NAMES,
     ControlPlane,
@@ -12,6 +11,7 @@ from geartrain.training.core.control_plane import (
     CoordinationMessage,
     WorkerLost,
 )
+from geartrain.training.trace.rank_log import RankLog
 
 
 class Blocked(Exception):

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
 from geartrain.strategies import general_strategies
 
 INPUTS = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))

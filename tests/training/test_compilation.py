@@ -10,9 +10,9 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
-from geartrain.distributed.parallel.layout.activation_checkpointing import apply_activation_checkpointing
-from geartrain.perf.layout import single_rank_layout
+from geartrain.strategies.model_parallel.execution.activation_checkpointing import apply_activation_checkpointing
 from geartrain.training.compilation import CompiledBlocks
+from geartrain.training.layout import single_rank_layout
 
 # Both come from within the compiler.
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore:The .grad attribute")

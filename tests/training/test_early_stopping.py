@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from geartrain.training.early_stopping import (
     EarlyStoppingMonitor,
     FirstStepBegan,

@@ -5,9 +5,9 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 
 
 def sum_ranks_per_dim(ctx):

@@ -7,7 +7,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.muon import hidden_matrices
 from tests.conformance.harness import CLUSTER
 from tests.conformance.tasks import CurveFitTask

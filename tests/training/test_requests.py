@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 
-from geartrain.engines.launch.control_plane import StoreCoordinationLog
+from geartrain.runtime.launch.control_plane import StoreCoordinationLog
 from geartrain.training import requests
 from geartrain.training.core.control_plane import CoordinationMessage
 from geartrain.training.requests import RealTimeAgreement, StepRequest, VirtualTimeAgreement

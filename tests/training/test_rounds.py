@@ -13,10 +13,10 @@ from torch.utils.data import ConcatDataset, DataLoader, TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, RankFailed, TaskError
-from geartrain.models.tasks import text
-from geartrain.perf.cluster import InjectedFault, RecoveryTimes, load_cluster
+from geartrain.simulator.cluster import InjectedFault, RecoveryTimes, load_cluster
 from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
+from geartrain.tasks import text
 from geartrain.training.core.roster import draw
 
 CLUSTER = load_cluster("ethernet-100m")

@@ -9,10 +9,10 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster import NodeOverride, Overrides
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.cluster import NodeOverride, Overrides
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.step_time import measure_step_times
 from geartrain.training.task.rng import peek_random_numbers
 from tests.run.test_train import make_model, make_task, train, train_plain

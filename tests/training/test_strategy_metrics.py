@@ -8,9 +8,9 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.results.loader import read_runs
-from geartrain.results.page import report_html
+from geartrain.reports.page import report_html
 from geartrain.training import strategy_api as api
+from geartrain.training.results.loader import read_runs
 from tests.conformance.tasks import CurveFitTask
 
 SIMULATED = {"workers": 2, "batch": 8, "cluster": "ethernet-10g"}

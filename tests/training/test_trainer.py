@@ -5,10 +5,10 @@ import pickle
 import pytest
 
 from geartrain.common.errors import TaskError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from geartrain.training.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")

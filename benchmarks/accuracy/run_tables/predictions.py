@@ -10,9 +10,9 @@ from typing import Any
 from benchmarks.accuracy.run_tables.columns import CsvRow, RunSettings, unknown_columns
 from benchmarks.accuracy.run_tables.row_spec import build_run_spec
 from geartrain.common.errors import GeartrainError
-from geartrain.perf.rank_memory import MemoryVerdict, most_memory_constrained_rank
-from geartrain.perf.trace.progress import NullProgress, ProgressReporter
-from geartrain.prediction.analytical import predict
+from geartrain.common.progress_reporter import NullProgress, ProgressReporter
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.rank_memory import MemoryVerdict, most_memory_constrained_rank
 
 _CACHE_FRIENDLY_ORDER = ("model", "seq", "precision", "tuning", "attention", "framework", "device", "gpus", "tp", "pp")
 

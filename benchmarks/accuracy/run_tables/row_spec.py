@@ -10,20 +10,20 @@ from typing import Any
 
 from benchmarks.accuracy.run_tables.columns import RunSettings, split_words
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.models.hf_builtin_configs import find_builtin_hf_config
-from geartrain.models.workloads import find_preset, get_workload
-from geartrain.perf.cluster import Cluster, resolve_gpu_name, typical_cluster
-from geartrain.perf.graph.framework_profiles import (
+from geartrain.planning.predict.memory_remedy import accumulate_until_fit
+from geartrain.planning.predict.what_if import with_cluster_value
+from geartrain.simulator.cluster import Cluster, resolve_gpu_name, typical_cluster
+from geartrain.simulator.graph.framework_profiles import (
     FrameworkSpec,
     load_framework,
     load_framework_for_workload,
     resolve_framework_name,
 )
-from geartrain.perf.graph.model_structure import analyze_structure
-from geartrain.planning.predict.memory_remedy import accumulate_until_fit
-from geartrain.planning.predict.what_if import with_cluster_value
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.graph.model_structure import analyze_structure
+from geartrain.simulator.models.hf_builtin_configs import find_builtin_hf_config
+from geartrain.simulator.models.workloads import find_preset, get_workload
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 _PRESET_BY_FAMILY = {"llama": "llama3-8b", "gpt": "gpt3-1.3b", "bert": "bert-large"}

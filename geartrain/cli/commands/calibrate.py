@@ -111,7 +111,7 @@ def calibrate(
 
     reject_flags(context, ["trace", "device"], "only --profile FILE.json makes a profile")
     import_torch_with_gc_paused()
-    from geartrain.engines.launch.launcher_env import detect_launcher
+    from geartrain.runtime.launch.launcher_env import detect_launcher
 
     if out is None:
         reject_flags(context, ["overwrite"], "no file is written without --out")

@@ -32,7 +32,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.usercode.trust_policy import allow_code_from_data_files
 
 if TYPE_CHECKING:
-    from geartrain.run.compare.comparison import Comparison
+    from geartrain.tuning.compare.comparison import Comparison
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -202,11 +202,11 @@ def compare(
 
     import_torch_with_gc_paused()
     import geartrain as gt
-    from geartrain.display.figure import check_figure_path
-    from geartrain.engines.launch.launch import current_launch
-    from geartrain.results.loader import GRID_FILE
-    from geartrain.run.compare.output_folder import restore_arguments
-    from geartrain.run.search.folder import is_search_folder
+    from geartrain.reports.figure import check_figure_path
+    from geartrain.runtime.launch.launch import current_launch
+    from geartrain.training.results.loader import GRID_FILE
+    from geartrain.tuning.compare.output_folder import restore_arguments
+    from geartrain.tuning.search.folder import is_search_folder
 
     given = given_parameters(context)
     if names:
@@ -283,7 +283,7 @@ def compare(
 def _show(comparison: Comparison, folder: Path | None, plot: Path | None, as_json: bool, details: bool) -> int:
     """Print the comparison, write its page and its figure, and return the exit code."""
     import geartrain as gt
-    from geartrain.display.result import print_display_items
+    from geartrain.common.result import print_display_items
 
     if as_json:
         print_json(comparison.as_json())

@@ -63,7 +63,7 @@ def list_builtins(
         show_cluster(name, as_json, details)
     elif kind == "gpus":
         from geartrain.cli.cluster_description import show_cluster
-        from geartrain.perf.cluster import resolve_gpu_name
+        from geartrain.simulator.cluster import resolve_gpu_name
 
         show_cluster(resolve_gpu_name(name), as_json, details)
     else:

@@ -18,8 +18,8 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.prediction.simulated import run_on_meta_tensors
+from geartrain.simulator.prediction.simulated import run_on_meta_tensors
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 
 WORKERS = 4
 MICROBATCH = 32

@@ -11,19 +11,19 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.comm.collectives.background import BackgroundCollectives
+from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME, get_all_reduce
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.collectives.background import BackgroundCollectives
-from geartrain.distributed.collectives.groups import new_worker_group
-from geartrain.distributed.collectives.registry import NATIVE_ALGORITHM_NAME, get_all_reduce
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.perf.capture.compute_accounting import trace_forward
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.compute.models import step_times
-from geartrain.perf.gradient_buckets import assign_buckets
+from geartrain.simulator.compute.models import step_times
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.training.checkpoint.resharding import reshard_residuals
 from geartrain.training.core.backward import weighted_backward
+from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.buckets import find_nonfinite_flag_param, trainable_parameters
+from geartrain.training.core.compute_accounting import trace_forward
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Positive

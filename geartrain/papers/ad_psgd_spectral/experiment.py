@@ -11,7 +11,7 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import uniform_workload
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.compute.models import Roofline
 
 # 2,000 hours of speech at 100 frames per second, cut into sequences of 21 frames.
 EPOCHS = 16

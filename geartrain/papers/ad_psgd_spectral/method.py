@@ -38,13 +38,11 @@ from typing import Any
 
 import torch.distributed as dist
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging import gossip_graphs
-from geartrain.distributed.averaging.node_groups import assign_replica_groups, grouped_collective_cost
-from geartrain.distributed.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
-from geartrain.distributed.collectives.surviving_ranks import CONNECTION_ERRORS, average_over_survivors, find_survivors
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer, shard_layout
+from geartrain.comm.averaging import gossip_graphs
+from geartrain.comm.averaging.node_groups import assign_replica_groups, grouped_collective_cost
+from geartrain.comm.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
+from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS, average_over_survivors, find_survivors
+from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, shard_layout
 from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     NO_PARTNERS,
     ActiveAverager,
@@ -52,7 +50,9 @@ from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     PassiveAverager,
     SharedModel,
 )
-from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
+from geartrain.simulator.capture.meta_ops import copy_or_simulate_copy
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
 from geartrain.training.core.initial_sync import check_same_weights

@@ -12,14 +12,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
-from geartrain.distributed.exchange_options import AllReduceAlgorithm
-from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
-from geartrain.perf.step_cost import sum_traffic_by_rank
+from geartrain.comm.exchange_options import AllReduceAlgorithm
+from geartrain.comm.gradients.grad_reduce import make_grad_reducer
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.step_cost import sum_traffic_by_rank
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.optimizer_step import OptimizerStep

@@ -15,9 +15,9 @@ from torch import Tensor, fx, nn
 from torch.fx.proxy import GraphAppendingTracer, TraceError
 
 from geartrain.common.torch_compat import FakeTensorMode
-from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
-from geartrain.perf.capture.block_tracer import intercept_blocks
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.strategies.model_parallel.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.training.analysis.block_tracer import intercept_blocks
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.strategy_api import Batch, StrategyError, Task
 from geartrain.training.task.loss_group import call_in_loss_group
 from geartrain.training.task.rng import fork_rng
@@ -79,7 +79,7 @@ class _SubmoduleCallTracer(GraphAppendingTracer):
         self._is_inferring = True
         # Operators that read only real scalars, such as the counter of batch norm, do run in fake mode.
         with (
-            uncharged(),
+            untimed(),
             fork_rng(),
             preserved_buffers(self._model),
             preserve_numeric_attributes(self._model),

@@ -25,8 +25,8 @@ from geartrain.papers.ampnet.call_graph import (
 )
 from geartrain.papers.ampnet.messages import DataflowMessage, MessageKind
 from geartrain.papers.ampnet.placement import SubmodulePlacement, UpdateUnit
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
+from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
+from geartrain.training.core.compute_accounting import untimed
 
 _CONTROLLER_RANK = 0  # starts the micro-batches, so every rank tells it when it has finished one
 
@@ -234,7 +234,7 @@ class DataflowExecutor:
     def _forward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
         # Each call gets an autograd graph of its own, even if its producer ran on this rank.
         leaves = map_tensors(received, lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad))
-        with uncharged():  # autograd forbids in-place operators, like ReLU(inplace=True), on leaves
+        with untimed():  # autograd forbids in-place operators, like ReLU(inplace=True), on leaves
             inputs = map_tensors(leaves, Tensor.clone)
         # The hooks turn off autograd's version check, so backward uses the weights as they are by then.
         with (
@@ -262,7 +262,7 @@ class DataflowExecutor:
         state = self._microbatches[microbatch]
         replies = [received[consumer] for consumer in call.users]
         if call is state.graph.loss:
-            with uncharged():
+            with untimed():
                 state.loss = saved.outputs[0].item()
             # The loss of a batch is the mean over the items of all its micro-batches.
             replies.append([torch.full_like(saved.outputs[0], state.weight)])

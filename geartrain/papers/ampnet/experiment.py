@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import (
@@ -19,9 +18,10 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.tuning import timed_by_training
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.spec import LinkSpec, NodeGroup, Star
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.cluster.spec import LinkSpec, NodeGroup, Star
+from geartrain.simulator.models.tracing.tracer import task_workload
 
 WORKERS = 4
 MAX_STEP_RATIO = 1.3

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.p2p import post_send, wait_all
+from geartrain.comm.collectives.p2p import post_send, wait_all
 from geartrain.papers.ampnet.call_graph import unsuitable_model_error
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.strategy_api import Context
 
 _HEADER_TAG = 1
@@ -101,7 +101,7 @@ class MessageTransport:
         if ctx.num_workers > 1:
             ctx.spawn(self._receive_forever, "ampnet-receiver", daemon=True)
 
-    @uncharged()
+    @untimed()
     def send(self, rank: int, message: DataflowMessage) -> None:
         """Start sending a header with the message's micro-batch and size, and then the message."""
         tensor_bytes: list[Tensor] = []
@@ -124,7 +124,7 @@ class MessageTransport:
         if num_messages:
             self._expected_counts.put((microbatch, num_messages))
 
-    @uncharged()
+    @untimed()
     def _receive_forever(self) -> None:
         # Messages of later micro-batches arrive in between, even before this rank has loaded their batch.
         num_received = Counter[int]()

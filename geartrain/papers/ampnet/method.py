@@ -11,15 +11,15 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.distributed.parallel.layout.pipeline_stages import draw_seed
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.papers.ampnet.call_graph import SubmoduleCallGraph, trace_submodule_calls
 from geartrain.papers.ampnet.executor import DataflowExecutor, MicrobatchLoss
 from geartrain.papers.ampnet.messages import MessageKind, MessageTransport
 from geartrain.papers.ampnet.model_check import verify_gradients_match_autograd
 from geartrain.papers.ampnet.placement import SubmodulePlacement, UpdateUnit
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.batch_split import shard_range
+from geartrain.simulator.timing_only.task import TimingOnlyTask
+from geartrain.strategies.model_parallel.execution.pipeline_stages import draw_seed
+from geartrain.training.batch_split import shard_range
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy, check_supports_meta
@@ -118,7 +118,7 @@ class AMPNetWorker(Worker):
     flight. The pipeline is drained when the workers pause, as for a checkpoint, and at the end of training.
     """
 
-    @uncharged()
+    @untimed()
     def __init__(self, ctx: Context, task: Task, strategy: AMPNet) -> None:
         self._ctx = ctx
         self._task = task

@@ -11,14 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.papers.ampnet.call_graph import (
     SubmoduleCallGraph,
     run_fx_node,
     top_level_modules,
     trace_submodule_calls,
 )
-from geartrain.perf.capture.op_cost import record_op_costs
+from geartrain.simulator.capture.op_cost import record_op_costs
+from geartrain.strategies.model_parallel.side_effects import preserved_buffers
 from geartrain.training.strategy_api import Task
 from geartrain.training.task.rng import fork_rng
 

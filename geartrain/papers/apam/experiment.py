@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import agreement, claimed, gain
 from geartrain.papers.shared.cpu_clusters import xeon_machines
 from geartrain.papers.shared.findings import Findings, LinePlot
@@ -17,8 +16,9 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import uniform_workload
-from geartrain.perf.compute.models import Roofline
-from geartrain.perf.workload.spec import Workload
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.workload.spec import Workload
 
 # The README of the authors' code: 200 epochs of 60,000 images take one worker 1,661.89 s.
 LENET = uniform_workload("LeNet-5", parameters=44_426, forward_flop=0.56e6)

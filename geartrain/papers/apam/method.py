@@ -10,22 +10,22 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Traffic, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer
-from geartrain.distributed.servers.asynchronous import (
+from geartrain.papers.shared.shared_machine import SharedMachine, several_machines_error
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.asynchronous_server import async_server_step_cost
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Traffic, Workload
+from geartrain.strategies.servers.asynchronous import (
     AsyncServerConfig,
     ModelHistory,
     ServerOptimizer,
     build_flat_model,
 )
-from geartrain.distributed.servers.asynchronous_cost import async_server_step_cost
-from geartrain.distributed.servers.asynchronous_strategy import AsyncServerStrategy
-from geartrain.papers.shared.shared_machine import SharedMachine, several_machines_error
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.strategies.servers.asynchronous_strategy import AsyncServerStrategy
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.strategy import OnLostWorker, Paper, Requirements, Roles
 from geartrain.training.core.strategy_options import Momentum, Positive
 from geartrain.training.core.task_backward import TaskBackward
@@ -317,7 +317,7 @@ class SharedAMSGradWorker(Worker):
         shards = {0: (shared, self._buckets.flat_buffers[0])}
         self._task_optimizer = FlatShardOptimizer(task, self.model, layout, shards=shards, scope="model")
         self._optimizer = AMSGradServerOptimizer(strategy, self._task_optimizer, self._machine.zeros_like)
-        with uncharged():
+        with untimed():
             self._num_updates = self._machine.zeros_like(torch.zeros(1, dtype=torch.long, device="cpu")).numpy()
         self._is_paused = True
 

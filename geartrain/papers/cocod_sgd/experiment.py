@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.models.tasks.fashion_mnist import FashionMNIST
 from geartrain.papers.shared.checks import claimed, gain
 from geartrain.papers.shared.cifar_models import cifar_resnet18, cifar_vgg16
 from geartrain.papers.shared.findings import Findings, ResultTable
@@ -16,7 +15,8 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.tasks.fashion_mnist import FashionMNIST
 
 WORKERS = 16
 LOCAL_BATCH = 32

@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import ClaimCheck, agreement, claimed, gain
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.hkbu_cluster import GPUS_PER_NODE, MODELS, NETWORKS, Network, hkbu_job
 from geartrain.papers.shared.lab import Lab
-from geartrain.prediction.analytical import predict
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.prediction.analytical import predict
 
 PUBLISHED_FILE = Path(__file__).with_name("published.csv")
 GPU_COUNTS = (4, 8, 16, 32)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.image_task import (
@@ -18,6 +17,7 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import changed_cluster
+from geartrain.reports.charts import ChartAxis
 
 # The defaults of the authors' training script.
 DASGD = "dasgd:period=4,delay=1,local_weight=0.25"

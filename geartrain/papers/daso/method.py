@@ -10,11 +10,18 @@ from typing import Any, ClassVar, Literal
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.comm.averaging.node_groups import create_node_groups
+from geartrain.comm.gradients.grad_reduce import AsyncGradReducer
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.flat_tensors import FlatTensors
-from geartrain.distributed.averaging.node_groups import create_node_groups
-from geartrain.distributed.cost_terms import (
+from geartrain.papers.daso.node_average import LeaderChannel, intra_node_collective_cost, rotate_node_leaders
+from geartrain.papers.daso.schedule import LossAdaptiveSyncSchedule
+from geartrain.papers.shared.baselines import equals_baseline
+from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
+from geartrain.simulator.capture.forward_trace import repeatable_hook
+from geartrain.simulator.costs import local_sgd as cost
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import (
     DEFAULT_COMPUTE,
     ComputeModel,
     Cost,
@@ -23,16 +30,9 @@ from geartrain.distributed.cost_terms import (
     Workload,
     sum_traffic,
 )
-from geartrain.distributed.gradient_exchange.grad_reduce import AsyncGradReducer
-from geartrain.papers.daso.node_average import LeaderChannel, intra_node_collective_cost, rotate_node_leaders
-from geartrain.papers.daso.schedule import LossAdaptiveSyncSchedule
-from geartrain.papers.shared.baselines import equals_baseline
-from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
-from geartrain.perf.capture.forward_trace import repeatable_hook
-from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.local import cost
 from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
+from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import Bucket, bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count, Size

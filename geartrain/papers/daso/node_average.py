@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import torch.distributed as dist
 
-from geartrain.distributed.averaging.flat_tensors import FlatTensors
-from geartrain.distributed.averaging.node_groups import group_ranks_by_node
-from geartrain.distributed.exchange_options import ExchangeOptions
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.step_cost import Traffic
+from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.comm.averaging.node_groups import group_ranks_by_node
+from geartrain.comm.exchange_options import ExchangeOptions
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.step_cost import Traffic
 from geartrain.strategies.local.local_sgd import Channel
 from geartrain.training.core.context import Context
 from geartrain.training.core.membership import Members

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from geartrain.distributed.cost_terms import queued_transfers_finish_time
+from geartrain.simulator.costs.terms import queued_transfers_finish_time
 
 CollectiveImplementation = Literal["native", "ring"]
 

@@ -13,16 +13,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from geartrain.comm.codecs.base import BucketSpec
+from geartrain.comm.collectives.background import BackgroundCollectives
+from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.collectives.p2p import wait_all
+from geartrain.comm.exchange.all_to_all import AllToAll
+from geartrain.comm.exchange.base import Phases
+from geartrain.comm.exchange.parts import ExchangeParts
+from geartrain.comm.exchange.reducer import Reducer
+from geartrain.comm.exchange.transfers import Transfer
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.distributed.collectives.background import BackgroundCollectives
-from geartrain.distributed.collectives.groups import new_worker_group
-from geartrain.distributed.collectives.p2p import wait_all
-from geartrain.distributed.compression.base import BucketSpec
-from geartrain.distributed.exchange.all_to_all import AllToAll
-from geartrain.distributed.exchange.base import Phases
-from geartrain.distributed.exchange.parts import ExchangeParts
-from geartrain.distributed.exchange.reducer import Reducer
-from geartrain.distributed.exchange.transfers import Transfer
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.membership import Members

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, gain
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.hkbu_cluster import MODELS, NETWORKS, hkbu_job
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.prediction.analytical import predict
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.prediction.analytical import predict
 
 WORKERS = 64
 PAPER_MODELS = ("ResNet-50", "BERT-Base", "BERT-Large")

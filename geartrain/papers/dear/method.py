@@ -29,19 +29,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from geartrain.comm.exchange_options import AggregatorOption, CodecOptions
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import (
-    DEFAULT_COMPUTE,
-    ComputeModel,
-    Cost,
-    Placement,
-    Traffic,
-    Workload,
-    sum_traffic,
-)
-from geartrain.distributed.exchange.bucket_cost import make_time_estimator
-from geartrain.distributed.exchange_options import AggregatorOption, CodecOptions
 from geartrain.papers.dear.cost import (
     CollectiveImplementation,
     DeARBucketTimes,
@@ -55,17 +44,28 @@ from geartrain.papers.shared.deferred_update_cost import (
     bucket_parameters_by_module,
     layer_indices_by_bucket,
 )
-from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
-from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
-from geartrain.perf.step_cost import sum_traffic_by_rank
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.bucket import make_time_estimator
+from geartrain.simulator.costs.terms import (
+    DEFAULT_COMPUTE,
+    ComputeModel,
+    Cost,
+    Placement,
+    Traffic,
+    Workload,
+    sum_traffic,
+)
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.step_cost import sum_traffic_by_rank
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
+from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Requirements, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Size
 
 if TYPE_CHECKING:
-    from geartrain.distributed.exchange.parts import ExchangeParts
+    from geartrain.comm.exchange.parts import ExchangeParts
     from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
 
 _MIN_TUNED_BUCKET_BYTES = 10**6
@@ -296,7 +296,7 @@ class DeAR(CodecOptions, CheckpointingStrategy):
     def _encoded_bucket_cost(
         self, numel: int, workload: Workload, placement: Placement, compute_model: ComputeModel
     ) -> _BucketCommCost:
-        from geartrain.distributed.exchange.cost import reduction_cost
+        from geartrain.simulator.costs.exchange import reduction_cost
 
         estimate_time = make_time_estimator(placement, compute_model)
         dtype = workload.gradient_dtype or workload.dtype

@@ -20,11 +20,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.comm.collectives.background import BackgroundCollectives
+from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.collectives.p2p import as_subgroup
+from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
-from geartrain.distributed.collectives.background import BackgroundCollectives
-from geartrain.distributed.collectives.groups import new_worker_group
-from geartrain.distributed.collectives.p2p import as_subgroup
-from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.papers.dear.cost import CollectiveImplementation, DeARExchange, pick_faster_collective
 from geartrain.papers.dear.tuner import BayesianTuner
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer

@@ -19,9 +19,9 @@ import torch
 from torch import Tensor
 
 from geartrain.papers.shared.graph.message_passing import NeighborSum, SortedEdges
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time, simulated_device, uncharged
-from geartrain.perf.capture.op_cost import dtype_key
-from geartrain.perf.compute.models import OpCost
+from geartrain.simulator.capture.op_cost import dtype_key
+from geartrain.simulator.compute.models import OpCost
+from geartrain.training.core.compute_accounting import add_simulated_op_time, simulated_device, untimed
 
 # These sizes are fixed, because the blocks decide the order of summation, which should not depend on the processor.
 _CORE_CACHE_BYTES = 2**20
@@ -71,7 +71,7 @@ class BlockedSum(NeighborSum):
         if self._median_edge_span * row_bytes < _CORE_CACHE_BYTES:  # consecutive targets already share their sources
             return super()._sum(features)
         # The simulator knows no caches, so it would charge these operators more than a single block.
-        with uncharged():
+        with untimed():
             if num_blocks not in self._tiles:
                 self._tiles[num_blocks] = self._split_into_tiles(num_blocks)
             sums = torch.zeros_like(features, dtype=torch.promote_types(features.dtype, torch.float32))
@@ -85,7 +85,7 @@ class BlockedSum(NeighborSum):
     def _median_edge_span(self) -> int:
         """The median distance between the numbers of an edge's two nodes."""
         source, target = self._edge_index
-        with uncharged():
+        with untimed():
             return int((source - target).abs_().median())
 
     def _split_into_tiles(self, num_blocks: int) -> list[tuple[slice, SortedEdges]]:

@@ -12,7 +12,6 @@ from statistics import fmean
 
 import torch
 
-from geartrain.calibration.op_timing import time_call, use_num_threads
 from geartrain.papers.distgnn.cache_blocking import BlockedSum
 from geartrain.papers.distgnn.method import DistGNN
 from geartrain.papers.shared.checks import claimed, gain, needs_hardware, needs_software
@@ -26,9 +25,10 @@ from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.tuning import Timed
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.spec import LinkSpec, Star
+from geartrain.simulator.calibration.op_timing import time_call, use_num_threads
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.cluster.spec import LinkSpec, Star
 
 PAPERS_NODES = 111_059_956
 PAPERS_FEATURES = 128

@@ -24,8 +24,8 @@ from geartrain.papers.shared.graph.message_passing import (
 )
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.papers.shared.graph.task import GRAPH_TASKS, GraphTask
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.strategy import Equivalence, Paper, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
@@ -141,7 +141,7 @@ class GraphPartitionWorker(TaskWorker):
     ) -> None:
         # Without overlap, the gradient all-reduce cannot interleave with the exchanges in backward.
         super().__init__(ctx, task, DDP(overlap=False).attach, lambda batches: self._train_batch)
-        with uncharged():
+        with untimed():
             partition = _scatter_partitions(ctx, task.unwrap(GraphTask), partitioner).to(ctx.device)
             self.partition = partition
             self._subgraph = LocalGraph(

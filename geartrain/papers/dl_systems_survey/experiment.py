@@ -12,8 +12,6 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.dl_systems_survey.train_many import train_many
 from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, TodayComparison
@@ -21,12 +19,14 @@ from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.tuning import Timed, step_time
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.spec import Host, LinkSpec, NodeGroup, Star
 from geartrain.planning.predict.what_if import get_cluster_value
-from geartrain.prediction.analytical import predict
+from geartrain.reports.charts import ChartAxis
 from geartrain.run.arguments import resolve_cluster
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.cluster.spec import Host, LinkSpec, NodeGroup, Star
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.prediction.analytical import predict
 from geartrain.training.task.definition import Task
 
 # Hydra's example trains twelve models, with 8 or 16 sequences of 512 tokens per step.

@@ -11,9 +11,6 @@ from statistics import median
 from typing import Any, Literal, cast
 
 from geartrain.common.errors import NonFiniteLossError
-from geartrain.perf.trace.incremental_logs import LogSegment, LogSegmenter
-from geartrain.perf.trace.rank_log import RankLog, StepLogEntry
-from geartrain.perf.trace.trace_limit import MAX_TRACE_ENTRIES
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import (
     REQUEST_LOG_NAME,
@@ -25,6 +22,9 @@ from geartrain.training.core.control_plane import (
 from geartrain.training.core.sharded_replicas import replica_context
 from geartrain.training.core.worker import Worker
 from geartrain.training.requests import LeftLoop, RequestAnswer, StepOverdue, StepRequest
+from geartrain.training.trace.incremental_logs import LogSegment, LogSegmenter
+from geartrain.training.trace.rank_log import RankLog, StepLogEntry
+from geartrain.training.trace.trace_limit import MAX_TRACE_ENTRIES
 from geartrain.training.trainer import Trainer, WorkerResult
 
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.number_format import format_duration
 from geartrain.common.options import Option, join_options
+from geartrain.common.progress_bar import ProgressOption
 from geartrain.common.resource_limits import check_int_range
+from geartrain.common.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.common.terminal_text import wrap_text
-from geartrain.display.number_format import format_duration
-from geartrain.display.progress import ProgressOption
-from geartrain.display.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.papers.dl_systems_survey.job_schedule import (
     ScheduledTrial,
     longest_first_schedule,
@@ -21,7 +21,6 @@ from geartrain.papers.dl_systems_survey.job_schedule import (
     schedule_trials,
     trial_gpu_counts,
 )
-from geartrain.perf.trace.run_files import pretty_json
 from geartrain.planning.job import JobConfig
 from geartrain.planning.out_of_memory import no_plan_error
 from geartrain.planning.plan import status_reporter
@@ -32,6 +31,7 @@ from geartrain.planning.search import search
 from geartrain.planning.types import Plan
 from geartrain.run import arguments
 from geartrain.run.config import option_values, takes_fields_of
+from geartrain.training.trace.run_files import pretty_json
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)

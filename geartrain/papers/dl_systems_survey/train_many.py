@@ -12,24 +12,18 @@ from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, PreemptedError
+from geartrain.common.number_format import format_metrics
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.display.number_format import format_metrics
-from geartrain.engines.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.papers.dl_systems_survey.multi_model_trainer import (
     DivergedModel,
     MultiModelTrainer,
     TrainedModel,
     WorkRecord,
 )
-from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.spec import Cluster
-from geartrain.results.run_result import RunResult
-from geartrain.results.training_progress import open_progress_display
 from geartrain.run.arguments import TaskLike, argument_type_error, require_int
 from geartrain.run.callbacks import RunCallbacks
 from geartrain.run.config import (
@@ -57,11 +51,17 @@ from geartrain.run.preparation import describe_run, prepare_training
 from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import describe_interruption
 from geartrain.run.run import Run
-from geartrain.run.train import default_num_workers, open_training
+from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.train import default_num_workers, open_training
 from geartrain.training.checkpoint.disks import shared_storage_error
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
 from geartrain.training.core.context import Context
+from geartrain.training.progress import open_progress_display
 from geartrain.training.requests import PREEMPTED
+from geartrain.training.results.run_result import RunResult
 from geartrain.training.trainer import Trainer
 
 _SCHEDULE_KEYS = ("worker", "phase", "group", "start_time", "end_time")

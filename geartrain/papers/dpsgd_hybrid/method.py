@@ -10,18 +10,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.node_groups import create_node_groups, group_ranks_by_node
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.servers.asynchronous import (
+from geartrain.comm.averaging.node_groups import create_node_groups, group_ranks_by_node
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.asynchronous_server import GradientPushInterval, async_server_step_cost
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.servers.asynchronous import (
     AsyncServerClient,
     AsyncServerConfig,
     AsyncServerService,
     build_flat_model,
 )
-from geartrain.distributed.servers.asynchronous_cost import GradientPushInterval, async_server_step_cost
-from geartrain.distributed.servers.asynchronous_strategy import single_server_roles
-from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
 from geartrain.training.core.buckets import GradientBuckets, clear_unused_gradients, flatten_parameters
 from geartrain.training.core.hyperparameters import sgd_momentum
 from geartrain.training.core.optimizer_step import OptimizerStep

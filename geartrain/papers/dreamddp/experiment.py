@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.models.tasks.text import TextLM
 from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.findings import Findings, ResultTable
 from geartrain.papers.shared.image_task import (
@@ -15,6 +14,7 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import changed_cluster
+from geartrain.tasks.text import TextLM
 
 WORKERS = 32
 LINKS = ("10 Gbit/s", "1 Gbit/s")  # DreamDDP can afford more steps on each than on the one before.

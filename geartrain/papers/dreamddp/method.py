@@ -10,9 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.flat_tensors import FlatTensors
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.papers.dreamddp.layer_schedule import (
     Buckets,
     even_schedule,
@@ -21,11 +19,13 @@ from geartrain.papers.dreamddp.layer_schedule import (
 )
 from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
 from geartrain.papers.shared.parameter_order import parameters_per_module
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.simulator.costs import local_sgd as cost
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.local import cost
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.membership import Members
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Count
@@ -338,7 +338,7 @@ class DreamDDPHooks(LocalSGDHooks):
     def _synchronize_and_read_clock(self, tensor: Tensor) -> float:
         """Wait until the device has computed `tensor`, and return the time."""
         if not self._ctx.uses_meta_tensors:
-            with uncharged():
+            with untimed():
                 tensor.flatten()[:1].tolist()
         return self._ctx.clock.now()
 

@@ -8,14 +8,14 @@ from statistics import fmean
 
 import numpy as np
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.dt_fm.method import DTFM
 from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.prediction import Prediction
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 # The benchmark in the authors' code: 8 stages of 8 replicas, in float16, with micro-batches of one sequence.

@@ -16,20 +16,20 @@ from geartrain.papers.dt_fm.placement_cost import (
     StagePlacementCost,
     pairwise_latency_and_bandwidth,
 )
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.graph.partitioned_model import partition_workload
-from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
-from geartrain.perf.layout import schedule_accepts_microbatches
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.graph.partitioned_model import partition_workload
+from geartrain.simulator.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.layout_search.base import PipelineLayoutSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import (
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.layout import schedule_accepts_microbatches
+from geartrain.tuning.layout_search.base import PipelineLayoutSearch
+from geartrain.tuning.layout_search.evaluator import (
     LayoutEvaluator,
     fit_with_fewest_microbatches,
     fit_with_gradient_accumulation,
 )
-from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.strategies.model_parallel.search_space import CandidateLayout
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.tuning.layout_search.space import CandidateLayout
 
 _MAX_PLACED_LAYOUTS = 2
 _MICROBATCHES_PER_STAGE = 8

@@ -16,7 +16,7 @@ from itertools import combinations, pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
 
 DeviceGrid = NDArray[np.int64]
 """Device indices shaped `(stages, replicas)`."""

@@ -8,12 +8,17 @@ from typing import NamedTuple
 
 import numpy as np
 
-from geartrain.perf.graph.builder import build_step_graph
-from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
-from geartrain.perf.graph.nodes import GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
-from geartrain.perf.graph.partitioned_model import FSDPUnitSpec, LocalModelChunk, PartitionedModel, RankLocalModelBlock
-from geartrain.perf.graph.scheduler import OpTimeEstimator, simulate_step_time
-from geartrain.perf.layout import BlockPlan
+from geartrain.simulator.graph.builder import build_step_graph
+from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
+from geartrain.simulator.graph.nodes import GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
+from geartrain.simulator.graph.partitioned_model import (
+    FSDPUnitSpec,
+    LocalModelChunk,
+    PartitionedModel,
+    RankLocalModelBlock,
+)
+from geartrain.simulator.graph.scheduler import OpTimeEstimator, simulate_step_time
+from geartrain.training.layout import BlockPlan
 
 
 class MarginalBlockCost(NamedTuple):

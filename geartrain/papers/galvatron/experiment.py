@@ -6,13 +6,13 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.galvatron.method import Galvatron
 from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.layout_search import GIB, best_batch, titan_server
-from geartrain.prediction.prediction import Prediction
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.strategy import Strategy
 

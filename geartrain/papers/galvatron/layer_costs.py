@@ -14,15 +14,15 @@ from geartrain.papers.galvatron.layer_parallelism import (
     LayerParallelism,
     enumerate_layer_parallelism,
 )
-from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
-from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
-from geartrain.perf.graph.nodes import MeshCollective
-from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
-from geartrain.perf.graph.scheduler import OpTimeEstimator
-from geartrain.perf.layout import BlockPlan, exclude_axes
+from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
+from geartrain.simulator.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
+from geartrain.simulator.graph.nodes import MeshCollective
+from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
+from geartrain.simulator.graph.scheduler import OpTimeEstimator
 from geartrain.strategies.model_parallel.layout_options import factorize_mesh_axis
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.layout import BlockPlan, exclude_axes
+from geartrain.tuning.layout_search.evaluator import LayoutEvaluator
 
 
 class LayerCostModel:

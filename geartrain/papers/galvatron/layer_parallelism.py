@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from statistics import mode
 from typing import Any
 
-from geartrain.perf.layout import ActivationCheckpoint, MeshAxes, exclude_axes
-from geartrain.perf.module_patterns import format_module_pattern
+from geartrain.common.module_patterns import format_module_pattern
 from geartrain.strategies.model_parallel.layout_options import factorize_mesh_axis
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.layout import ActivationCheckpoint, MeshAxes, exclude_axes
 
 
 @dataclass(frozen=True)

@@ -9,13 +9,13 @@ from typing import Literal
 
 from geartrain.papers.galvatron.layer_costs import LayerCostModel
 from geartrain.papers.galvatron.per_layer_search import PerLayerSearch
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.layout import schedule_accepts_microbatches
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.layout_search.base import PipelineLayoutSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
-from geartrain.strategies.model_parallel.search_space import CandidateLayout
 from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.layout import schedule_accepts_microbatches
+from geartrain.tuning.layout_search.base import PipelineLayoutSearch
+from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
+from geartrain.tuning.layout_search.space import CandidateLayout
 
 _MAX_COUNTS_PER_DEGREE = 5
 """Number of micro-batch counts whose layers fit that are tried at each pipeline degree."""

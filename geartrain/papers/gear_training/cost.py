@@ -15,7 +15,7 @@ from geartrain.papers.gear_training.schedule import (
     PipelineStageOp,
 )
 from geartrain.papers.shared.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCostModel
-from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
+from geartrain.simulator.step_cost import Cost, Traffic, sum_traffic
 
 _STEPS_TO_STEADY_STATE = 4
 

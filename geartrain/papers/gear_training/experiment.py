@@ -9,15 +9,15 @@ import math
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.models.tasks.fashion_mnist import FashionMNIST
-from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.papers.gear_training.package_recommendation import PackagesRecommend
 from geartrain.papers.shared.checks import claimed
 from geartrain.papers.shared.findings import Findings, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.papers.shared.recipe import EXACT, Method, Outcome, PaperRecipe, Sources, run_recipe
-from geartrain.perf.cluster.files import parse_cluster
+from geartrain.simulator.cluster.files import parse_cluster
+from geartrain.simulator.models.workload_cache import cached_task_workload
+from geartrain.tasks.fashion_mnist import FashionMNIST
 
 # A GPU would spend the steps of such small models on kernel launches, so the simulated devices are slow ones.
 CLUSTER = parse_cluster("""

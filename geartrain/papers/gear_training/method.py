@@ -18,7 +18,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.papers.gear_training import planning
 from geartrain.papers.gear_training.cost import MultiratePipelineCost
 from geartrain.papers.gear_training.schedule import MultiratePipelineSchedule
@@ -30,7 +29,8 @@ from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement, split_sample_ranges
 from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineStrategy
 from geartrain.papers.shared.uneven_pipeline.worker import StageWorker
-from geartrain.perf.workload.pipeline_chunks import block_indices_by_chunk, format_split_points
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, format_split_points
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.optimizer_step import OptimizerStep

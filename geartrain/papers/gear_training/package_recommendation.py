@@ -15,9 +15,9 @@ from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
 from geartrain.common.resource_limits import check_int_range
-from geartrain.models.tasks.debian_packages import DEBIAN_PACKAGES_FILE
 from geartrain.papers.gear_training.pretrained_encoder import encoding_size, load_frozen_encodings, load_text_encoder
 from geartrain.papers.gear_training.task import ItemEncoderTask
+from geartrain.tasks.debian_packages import DEBIAN_PACKAGES_FILE
 from geartrain.training.task.rng import fork_rng
 
 _WIDTH = 64

@@ -12,14 +12,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations, pairwise
 
-from geartrain.distributed.cost_terms import ComputeModel, Placement, Workload
 from geartrain.papers.gear_training.cost import (
     MultiratePipelineCost,
     estimate_stage_memory,
 )
 from geartrain.papers.gear_training.schedule import MultiratePipelineSchedule
 from geartrain.papers.shared.uneven_pipeline.cost import Ranks, WorkloadStageCostModel
-from geartrain.perf.workload.pipeline_chunks import chunks_by_parameter
+from geartrain.simulator.costs.terms import ComputeModel, Placement, Workload
+from geartrain.simulator.workload.pipeline_chunks import chunks_by_parameter
 
 SPEED_RATIOS = (2, 4, 8)
 """The default speeds of the last gear. A ratio of 1 would be ordinary training."""

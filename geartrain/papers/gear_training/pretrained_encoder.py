@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
-from geartrain.models.hf_download import import_library
-from geartrain.models.tasks.downloads import no_progress_bars
 from geartrain.papers.gear_training.item_encoder import ItemEncoder
+from geartrain.simulator.models.hf_download import import_library
+from geartrain.tasks.downloads import no_progress_bars
 
 _MAX_TOKENS = 16
 _BATCH_SIZE = 256

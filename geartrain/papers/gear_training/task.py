@@ -8,7 +8,7 @@ from torch import nn
 
 from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.papers.gear_training.workload import trace_item_task
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.workload.spec import Workload
 from geartrain.training.task.definition import Task
 from geartrain.training.task.kind import TaskKind
 

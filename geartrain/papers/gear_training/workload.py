@@ -15,11 +15,11 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from geartrain.common.errors import UntraceableTaskError
 from geartrain.common.usercode.stack_frames import as_user_error
-from geartrain.distributed.parallel.side_effects import override_attributes
-from geartrain.models.tasks.workload_cache import cached_if_registered
-from geartrain.models.tracing.meta_device import check_models_fit_in_ram
-from geartrain.models.tracing.tracer import task_workload, trace_step
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
+from geartrain.simulator.models.tracing.tracer import task_workload, trace_step
+from geartrain.simulator.models.workload_cache import cached_if_registered
+from geartrain.simulator.workload.spec import Workload
+from geartrain.strategies.model_parallel.side_effects import override_attributes
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import isolated_evaluation
 from geartrain.training.task.rng import fork_rng

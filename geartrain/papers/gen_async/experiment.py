@@ -10,9 +10,6 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import TensorDataset
 
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tasks.classification_losses import classification_metrics
-from geartrain.models.tasks.fashion_mnist import load_split
 from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.findings import (
     BarPlot,
@@ -24,7 +21,10 @@ from geartrain.papers.shared.image_task import (
 )
 from geartrain.papers.shared.lab import Lab, TrainedRuns
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
-from geartrain.run.train import train
+from geartrain.reports.charts import ChartAxis
+from geartrain.tasks.classification_losses import classification_metrics
+from geartrain.tasks.fashion_mnist import load_split
+from geartrain.train import train
 
 
 @dataclass(frozen=True, kw_only=True)

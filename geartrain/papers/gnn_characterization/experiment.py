@@ -8,15 +8,15 @@ from statistics import fmean
 
 import torch
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.gnn_characterization.method import NeighborSampling
 from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, ResultTable
 from geartrain.papers.shared.graph.task import GraphTask
 from geartrain.papers.shared.graph_tasks import package_graph, simulate_graph_steps
 from geartrain.papers.shared.lab import Lab
-from geartrain.perf.cluster import parse_cluster
-from geartrain.perf.trace.time_breakdown import StepBreakdown
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.cluster import parse_cluster
+from geartrain.training.trace.time_breakdown import StepBreakdown
 
 T4_SERVER_TOML = """
 name = "t4-server"

@@ -19,10 +19,10 @@ from geartrain.papers.shared.graph.data import NodeGraph, compute_gcn_degrees, s
 from geartrain.papers.shared.graph.message_passing import LocalGraph, patch_layers_for_subgraph
 from geartrain.papers.shared.graph.subgraph_check import find_subgraph_output_mismatch
 from geartrain.papers.shared.graph.task import GRAPH_TASKS, GraphTask
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
-from geartrain.perf.capture.op_cost import stored_bytes
-from geartrain.perf.compute.host_work import host_device_copy_cost, host_graph_sampling_cost, host_memory_copy_cost
+from geartrain.simulator.capture.op_cost import stored_bytes
+from geartrain.simulator.compute.host_work import host_device_copy_cost, host_graph_sampling_cost, host_memory_copy_cost
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.strategy import Equivalence, Paper, Strategy
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
@@ -136,7 +136,7 @@ class SampledGraphWorker(TaskWorker):
         super().__init__(ctx, task, DDP().attach, lambda batches: self._sampled_batch)
         self._sampled_batch = Batch(None, 0)
         self._step_values: dict[str, float] = {}
-        with uncharged():
+        with untimed():
             graph = task.unwrap(GraphTask).graph_source.load()
             self._graph = graph
             self._sampler = NeighborSampler(graph.edge_index, graph.num_nodes, fanouts)
@@ -153,13 +153,13 @@ class SampledGraphWorker(TaskWorker):
     def _load_batch(self, batches: GraphBatches) -> tuple[Batch, LocalGraph]:
         """Prepare the next mini-batch. In simulation, this counts as CPU time rather than device time."""
         with self._timed_phase("sample"):
-            with uncharged():
+            with untimed():
                 seeds, weight = batches.take_seed_nodes()
                 rng = np.random.default_rng(int(torch.randint(2**62, ())))  # PyTorch is seeded per step and rank
                 nodes, edges, edge_ids = self._sampler.sample(seeds, rng)
             add_simulated_op_time(host_graph_sampling_cost(edges.shape[1]))
         with self._timed_phase("gather"):
-            with uncharged():
+            with untimed():
                 missed = select_rows(self._graph.features, self._cache.find_uncached_nodes(nodes))
                 edge_inputs = self._graph.select_edge_attributes(edge_ids)
                 degrees = self._degrees[nodes]

@@ -9,7 +9,6 @@ from statistics import fmean
 
 import numpy as np
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.image_task import (
@@ -21,9 +20,10 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import uniform_workload
-from geartrain.perf.cluster import Cluster, load_cluster
-from geartrain.perf.cluster.spec import Matrix
-from geartrain.prediction.prediction import Prediction
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.cluster import Cluster, load_cluster
+from geartrain.simulator.cluster.spec import Matrix
+from geartrain.simulator.prediction.prediction import Prediction
 
 # The authors' scripts for MNIST.
 CNN = uniform_workload("CNN for MNIST", parameters=1_663_370, forward_flop=24.5e6)

@@ -8,9 +8,9 @@ from typing import Literal
 
 from torch import Tensor
 
+from geartrain.comm.averaging.mixing import Mixing
+from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.distributed.averaging.mixing import Mixing
-from geartrain.distributed.exchange_options import CodecName
 from geartrain.papers.gossipfl.peer_selection import PeerSelector
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.decentralized.dpsgd import DPSGD, MixingSchedule

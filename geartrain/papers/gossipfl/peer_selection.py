@@ -22,10 +22,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.perf.cluster.round_robin import RankPairs as RankPairs
-from geartrain.perf.cluster.round_robin import round_robin_pairs
+from geartrain.simulator.cluster.round_robin import RankPairs as RankPairs
+from geartrain.simulator.cluster.round_robin import round_robin_pairs
 from geartrain.training.core.context import Context
 
 ExchangeTimeMatrix = np.ndarray[Any, np.dtype[np.float64]]

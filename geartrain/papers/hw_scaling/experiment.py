@@ -6,17 +6,17 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import agreement, claimed, gain, needs_hardware, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.perf.cluster import Placement, load_cluster
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.prediction import metrics
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.prediction import Prediction
+from geartrain.reports.charts import ChartAxis
 from geartrain.run.arguments import ClusterLike
+from geartrain.simulator.cluster import Placement, load_cluster
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.prediction import metrics
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 WORKLOAD = "llama2-7b"

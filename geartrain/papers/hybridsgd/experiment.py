@@ -15,7 +15,6 @@ from statistics import fmean
 import numpy as np
 from torch import nn
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.hybridsgd.method import HybridSGD
 from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
@@ -26,7 +25,8 @@ from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_rec
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
 from geartrain.papers.shared.sparse_linear.task import SparseLinearTask
 from geartrain.papers.shared.tuning import Timed, timed_by_training
-from geartrain.perf.cluster.spec import LinkSpec
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.cluster.spec import LinkSpec
 
 # A Cray EX, probably Perlmutter: two 64-core processors and one Slingshot port per node.
 CLUSTER = cpu_cluster("cray-ex", CPU_CORE, 128, LinkSpec(bandwidth=25e9, latency=2e-6), SHARED_MEMORY)

@@ -12,7 +12,6 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.cost_terms import Placement
 from geartrain.papers.shared.sparse_linear.strategy import SparseLinearStrategy
 from geartrain.papers.shared.sparse_linear.task import SparseLinearProblem, SparseLinearTask
 from geartrain.papers.shared.sparse_linear.worker import (
@@ -22,12 +21,13 @@ from geartrain.papers.shared.sparse_linear.worker import (
     count_loss_multiply_adds,
     per_sample_sgd_cost,
 )
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time
-from geartrain.perf.cluster.batch_split import shard_range
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.compute.host_work import compiled_cpu_loop_cost, host_resources_per_rank
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, OpCost
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, host_resources_per_rank
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, OpCost
+from geartrain.simulator.costs.terms import Placement
+from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.workload.spec import Workload
+from geartrain.training.batch_split import shard_range
+from geartrain.training.core.compute_accounting import add_simulated_op_time
 from geartrain.training.core.strategy import Paper, Roles, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Range, RankCount
 from geartrain.training.strategy_api import Context, Task, Worker

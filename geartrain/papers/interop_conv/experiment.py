@@ -8,14 +8,14 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from geartrain.display.charts import ChartAxis
-from geartrain.models.zoo.alexnet import alexnet
-from geartrain.models.zoo.googlenet import Inception, googlenet
 from geartrain.papers.interop_conv.operator_analysis import analyze_operators
 from geartrain.papers.shared.checks import claimed, gain, needs_hardware, needs_software, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, against_today
 from geartrain.papers.shared.lab import Lab, TrainingJob
 from geartrain.papers.shared.setups import changed_cluster
+from geartrain.reports.charts import ChartAxis
+from geartrain.tasks.models.alexnet import alexnet
+from geartrain.tasks.models.googlenet import Inception, googlenet
 from geartrain.training.task.definition import Task
 
 GPU = "p100-sxm2"  # our oldest data-center GPU; the paper's is a K40, as we recall

@@ -11,7 +11,7 @@ from torch import Tensor, fx
 
 from geartrain.papers.interop_conv.kernel_scheduling import ScheduledKernel
 from geartrain.papers.interop_conv.operator_graph import OperatorGraph
-from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.simulator.capture.memory_tracker import tensors_in
 from geartrain.training.core.context import Context, Queue
 
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from graphlib import TopologicalSorter
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.models import ComputeModel, OpCost
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.compute.models import ComputeModel, OpCost
 
 Dependencies = Sequence[Collection[int]]
 """For each kernel, the indices of the earlier kernels that must finish before it starts."""

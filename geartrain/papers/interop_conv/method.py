@@ -9,9 +9,9 @@ from typing import Annotated
 import torch
 
 from geartrain.common.errors import StrategyError
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.papers.interop_conv.multi_stream_loss import MultiStreamLoss
 from geartrain.papers.interop_conv.step_capture import verify_replay_matches_eager
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Paper, Requirements, Strategy, check_supports_meta

@@ -23,9 +23,9 @@ from geartrain.papers.interop_conv.kernel_scheduling import (
 )
 from geartrain.papers.interop_conv.operator_graph import OperatorGraph
 from geartrain.papers.interop_conv.step_capture import batch_shape_signature, record_training_step
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time, simulated_device, uncharged
-from geartrain.perf.compute.models import OpCost
+from geartrain.simulator.compute.models import OpCost
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.compute_accounting import add_simulated_op_time, simulated_device, untimed
 from geartrain.training.strategy_api import Batch, Context, Task
 from geartrain.training.task.definition import LossOutput
 
@@ -59,7 +59,7 @@ class MultiStreamLoss:
             return _RecordedTrainingStep(record_training_step(self._task, model, batch))
 
         step = self._steps.get_or_compute(batch_shape_signature(batch), record)
-        with uncharged():  # as when recording, the inputs must be dense and must not alias each other
+        with untimed():  # as when recording, the inputs must be dense and must not alias each other
             execution = GraphExecution(step.graph, batch.map(torch.clone).tensors())
         if self._runner is None:
             self._run_with_simulated_timing(step, execution)
@@ -96,7 +96,7 @@ class MultiStreamLoss:
         """Run the operators sequentially, but advance the simulated clock only by their multi-stream duration."""
         if not step.schedule:
             self._assign_operators_to_streams(step, _estimate_simulated_resource_usage(step.graph))
-        with uncharged():
+        with untimed():
             for kernel in step.schedule:
                 execution.run_operator(kernel.index)
         seconds = schedule_makespan(step.schedule)

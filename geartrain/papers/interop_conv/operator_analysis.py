@@ -19,9 +19,9 @@ from geartrain.papers.interop_conv.operator_graph import (
     record_operators,
 )
 from geartrain.papers.shared.conv_algorithms import ConvShape, algorithm_costs
-from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
-from geartrain.perf.cluster.device import Device, load_device
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
+from geartrain.simulator.cluster.device import Device, load_device
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
 
 
 @dataclass(frozen=True, repr=False)

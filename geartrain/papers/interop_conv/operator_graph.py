@@ -18,9 +18,9 @@ from torch.overrides import TorchFunctionMode
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.introspection import operator_schema
-from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
-from geartrain.perf.capture.op_cost import ZERO_COST, estimate_op_cost
-from geartrain.perf.compute.models import OpCost
+from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
+from geartrain.simulator.capture.op_cost import ZERO_COST, estimate_op_cost
+from geartrain.simulator.compute.models import OpCost
 
 aten = torch.ops.aten
 _RNG_STATE = "random number generator"

@@ -14,8 +14,8 @@ from geartrain.papers.interop_conv.operator_graph import (
     dynamic_graph_error,
     record_operators,
 )
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.strategy_api import Batch, Task
 from geartrain.training.task.definition import loss_closure_and_globals
 from geartrain.training.task.loss_group import call_in_loss_group
@@ -46,7 +46,7 @@ def record_training_step(task: Task, model: nn.Module, batch: Batch) -> Operator
     Raises:
         StrategyError: If another batch of the same shape might run other operators.
     """
-    with uncharged(), fork_rng():
+    with untimed(), fork_rng():
         batch = batch.map(torch.clone)
         buffers = {buffer: buffer.clone() for buffer in model.buffers()}
         before = _snapshot_non_tensor_state(task, model)

@@ -31,7 +31,7 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.modules import is_view
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 
 # Lower bounds on d and rho. The second is relative to the largest s.
@@ -221,7 +221,7 @@ class _LinearPreconditioner:
             return output
         # The output for a batch of sequences is a view, which loses its hooks if the next layer works in place.
         if is_view(output):
-            with uncharged():
+            with untimed():
                 output = output.clone()
         output.register_hook(partial(self._collect_inputs_and_grads, inputs[0].detach()))
         return output

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
-from geartrain.models.workloads import get_workload
 from geartrain.papers.shared.checks import agreement, claimed, gain, within
 from geartrain.papers.shared.conv_algorithms import applicable_algorithms, iter_convolutions, select_algorithms
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.planning.scaling_bounds import amdahl_efficiency, min_parameter_servers
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.workloads import get_workload
 
 # One of the two GPUs of a K80.
 K80 = {"name": "K80", "flops": {"fp32": "2.8 TFLOP/s"}, "memory": "12 GiB", "memory_bandwidth": "240 GB/s"}

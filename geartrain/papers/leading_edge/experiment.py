@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, gain, needs_software
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
+from geartrain.reports.charts import ChartAxis
 
 LOCAL_BATCH = 64
 # The preset of each machine, and its numbers of GPUs. Sixteen GPUs of the P3 are two machines.

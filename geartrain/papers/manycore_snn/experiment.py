@@ -10,13 +10,13 @@ import math
 import torch
 from torch.utils.data import TensorDataset
 
-from geartrain.models.tasks.fashion_mnist import load_raw_split
 from geartrain.papers.manycore_snn.network import LIFNeuron
 from geartrain.papers.manycore_snn.task import SpikingTask
 from geartrain.papers.shared.checks import claimed, needs_hardware
 from geartrain.papers.shared.findings import Findings, against_today
 from geartrain.papers.shared.lab import Lab, TrainingJob
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
+from geartrain.tasks.fashion_mnist import load_raw_split
 
 # The authors' second layer, of 128 neurons, does not spike. It is linear, and so a part of the readout.
 HIDDEN_SIZES = (512,)

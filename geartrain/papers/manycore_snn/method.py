@@ -17,7 +17,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.papers.manycore_snn.network import SpikingNetwork
 from geartrain.papers.manycore_snn.spike_exchange import SparseSpikes, SpikeExchange
 from geartrain.papers.manycore_snn.task import SPIKING_TASKS
-from geartrain.perf.cluster.batch_split import shard_range
+from geartrain.training.batch_split import shard_range
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Strategy, TrainingEffect

@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.digits import load_digit_splits
 from geartrain.papers.manycore_snn.network import LIFNeuron
 from geartrain.papers.manycore_snn.task import SpikingTask
+from geartrain.tasks.digits import load_digit_splits
 
 _DIGIT_TIME_STEPS = 16
 _MAX_SPIKE_PROBABILITY = 0.5

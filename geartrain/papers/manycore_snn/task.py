@@ -12,9 +12,9 @@ from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
 from geartrain.common.resource_limits import check_int_range
-from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.papers.manycore_snn.network import LIFNeuron, SpikingNetwork
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.tasks.classification_losses import classification_loss, classification_metrics
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
 from geartrain.training.task.kind import TaskKind
@@ -88,7 +88,7 @@ class SpikingTask(Task):
 def _build_initialized_network(sizes: Sequence[int], neuron: LIFNeuron, example: Tensor) -> SpikingNetwork:
     network = SpikingNetwork(sizes, neuron).to(torch.promote_types(example.dtype, torch.float32))
     if not network.readout.weight.is_meta:
-        with uncharged():
+        with untimed():
             network.scale_initial_weights(example)
     return network
 

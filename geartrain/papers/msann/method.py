@@ -15,12 +15,12 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.modules import has_gradient_hooks
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.papers.msann.multiresolution_weight import MultiResolutionWeight, ProlongationKind
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.backward import first_element
 from geartrain.training.core.buckets import find_nonfinite_flag_param
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.shardability import check_optimizer_shardable
@@ -162,7 +162,7 @@ class MultigridWorker(Worker):
         model: An ordinary copy of the model, which `gather_full_model` sets to the effective weights.
     """
 
-    @uncharged()
+    @untimed()
     def __init__(
         self,
         ctx: Context,
@@ -237,7 +237,7 @@ class MultigridWorker(Worker):
         self._num_steps += 1
         return replace(result, values={**result.values, "level": level})
 
-    @uncharged()
+    @untimed()
     @torch.no_grad()
     def gather_full_model(self) -> None:
         self.model.load_state_dict(self._multilevel_model.state_dict(), strict=False)  # buffers and frozen parameters

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.simulator.capture.memory_tracker import tensors_in
 
 FIXED_CHANNEL_ID = 0
 """The id of all channels that cannot be removed, such as input features and output classes."""

@@ -15,9 +15,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
-from geartrain.perf.compute.host_work import host_device_copy_cost
+from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
+from geartrain.simulator.compute.host_work import host_device_copy_cost
+from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.strategy_api import Context, Stateful
 
 _NO_OWNER = -1
@@ -69,7 +69,7 @@ class OverlapExchange(Stateful):
         This worker's values count with `weight`.
         """
         rank = self._ctx.rank
-        with uncharged():
+        with untimed():
             self._choose_owners(positions)
             # An owner that trains the element again saves one transfer, so those that do are preferred.
             kept_positions = []
@@ -85,7 +85,7 @@ class OverlapExchange(Stateful):
                 sent.append(torch.cat([flat[index], ending]))
             received_positions = [index[self._owners[index] == rank] for index in positions]
         messages = self._swap(sent, [len(index) + 1 if len(index) else 0 for index in received_positions])
-        with uncharged():
+        with untimed():
             slices = []
             for index, message in zip(received_positions, messages, strict=True):
                 if len(index):
@@ -96,11 +96,11 @@ class OverlapExchange(Stateful):
     def _fetch(self, flat: Tensor, positions: Sequence[Tensor]) -> None:
         """Make `flat` current at this worker's `positions`, with values from their owners."""
         rank = self._ctx.rank
-        with uncharged():
+        with untimed():
             sent = [flat[index[self._owners[index] == rank]] for index in positions]
             received_positions = self._split_by_owner(positions[rank])
         messages = self._swap(sent, [len(index) for index in received_positions])
-        with uncharged():
+        with untimed():
             for index, message in zip(received_positions, messages, strict=True):
                 flat[index] = message
 
@@ -108,12 +108,12 @@ class OverlapExchange(Stateful):
         """Make all of `flat` current. The owners stay, so later messages are the same as without this call."""
         # The model may be too large for the device, so each owner's part passes through it in turn.
         for owner in range(self._ctx.num_workers):
-            with uncharged():
+            with untimed():
                 is_owned = self._owners == owner
                 values = flat[is_owned].to(self._ctx.device)
             if values.numel():
                 dist.broadcast(values, group=self._ctx.workers, group_src=owner)
-                with uncharged():
+                with untimed():
                     flat[is_owned] = values.cpu()
 
     def _choose_owners(self, positions: Sequence[Tensor]) -> None:
@@ -135,14 +135,14 @@ class OverlapExchange(Stateful):
         """Send `sent[r]` to each worker r, and return what each sends back, on the CPU."""
         ctx = self._ctx
         peers = [rank for rank in range(ctx.num_workers) if rank != ctx.rank]
-        with uncharged():
+        with untimed():
             sends = [(sent[peer].to(ctx.device), peer) for peer in peers]
             receives = [(sent[peer].new_empty(received_sizes[peer], device=ctx.device), peer) for peer in peers]
         wait_all(post_batched_send_recv(receives, sends, ctx.workers))
         # The average runs on the host. A simulation charges the copies to and from it.
         num_bytes = sent[ctx.rank].nbytes + sum(tensor.nbytes for tensor, _ in sends + receives)
         add_simulated_op_time(host_device_copy_cost(num_bytes))
-        with uncharged():
+        with untimed():
             messages = list(sent)
             for buffer, peer in receives:
                 messages[peer] = buffer.cpu()

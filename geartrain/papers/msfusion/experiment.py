@@ -7,7 +7,6 @@ from statistics import fmean
 
 import torch
 
-from geartrain.models.tasks.fashion_mnist import FashionMNIST, small_network
 from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import (
@@ -18,6 +17,7 @@ from geartrain.papers.shared.image_task import (
 )
 from geartrain.papers.shared.lab import Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
+from geartrain.tasks.fashion_mnist import FashionMNIST, small_network
 
 LOCAL_BATCH = 64
 PERIOD = 10

@@ -14,16 +14,16 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.torch_compat.modules import has_gradient_hooks
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.papers.msfusion.contrastive_loss import ModelContrastiveLoss, loss_and_final_features
 from geartrain.papers.msfusion.exchange import OverlapExchange
 from geartrain.papers.msfusion.neuron_windows import RollingNeuronWindows
 from geartrain.papers.msfusion.width_slicing import SubmodelBuilder, SubmodelSlice
-from geartrain.perf.capture.compute_accounting import trace_forward, uncharged
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.buckets import find_nonfinite_flag_param
+from geartrain.training.core.compute_accounting import trace_forward, untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
@@ -223,7 +223,7 @@ class SubmodelWorker(Stateful, Worker):
         "_local_batch",
     )
 
-    @uncharged()
+    @untimed()
     def __init__(self, ctx: Context, task: Task, config: SubmodelTrainingConfig) -> None:
         self._ctx = ctx
         self._task = task
@@ -289,7 +289,7 @@ class SubmodelWorker(Stateful, Worker):
             self._average_and_load_next_slice()
         return StepResult(loss.mean.item(), batch.num_samples, items=loss.items)
 
-    @uncharged()
+    @untimed()
     def _worker_slices_for_round(self, round_index: int) -> list[SubmodelSlice]:
         """Return the part of the model that each worker trains between two model averages.
 
@@ -317,7 +317,7 @@ class SubmodelWorker(Stateful, Worker):
         next_slices = self._worker_slices_for_round(round_index + 1)
         own_slice = slices[rank]
         next_slice = next_slices[rank]
-        with uncharged():
+        with untimed():
             own_slice.copy_from_submodel(self.model, self._submodel)
             flat = self._flatten_model()
             positions = self._flat_positions(slices)
@@ -326,7 +326,7 @@ class SubmodelWorker(Stateful, Worker):
 
         self._exchange.average(flat, positions, next_positions, weight=self._round_samples / self._config.period)
 
-        with uncharged():
+        with untimed():
             if self._contrastive:
                 # The negative has this worker's own weights from before the average, wherever it trained them.
                 self._unflatten_model(flat.index_put((positions[rank],), own_values))
@@ -340,17 +340,17 @@ class SubmodelWorker(Stateful, Worker):
                 self._reset_optimizer_state()
         self._round_samples = 0
 
-    @uncharged()
+    @untimed()
     def _flatten_model(self) -> Tensor:
         return torch.cat([parameter.detach().flatten() for parameter in self._trainable.values()])
 
-    @uncharged()
+    @untimed()
     def _unflatten_model(self, flat: Tensor) -> None:
         parameters = list(self._trainable.values())
         for parameter, values in zip(parameters, flat.split([p.numel() for p in parameters]), strict=True):
             parameter.detach().copy_(values.view(parameter.shape))
 
-    @uncharged()
+    @untimed()
     def _flat_positions(self, slices: Sequence[SubmodelSlice]) -> list[Tensor]:
         """Return, for each slice, the indices of its elements in the flattened model."""
         pieces: list[list[Tensor]] = [[] for _ in slices]
@@ -383,7 +383,7 @@ class SubmodelWorker(Stateful, Worker):
         self.gather_full_model()
         self._recompute_batch_norm_statistics()
 
-    @uncharged()
+    @untimed()
     @torch.no_grad()
     def _recompute_batch_norm_statistics(self) -> None:
         """Estimate the full model's running statistics on all workers' data. Those of sub-models do not apply to it."""

@@ -14,13 +14,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.papers.msfusion.channel_tracer import (
     FIXED_CHANNEL_ID,
     ChannelTracer,
     TensorDim,
 )
-from geartrain.perf.capture.tp_analysis import is_linear, output_dim
+from geartrain.strategies.model_parallel.side_effects import preserved_buffers
+from geartrain.training.analysis.tp_analysis import is_linear, output_dim
 from geartrain.training.task.rng import fork_rng
 
 # Attributes in which modules commonly store a width or a number of heads. A narrower copy needs them changed too.

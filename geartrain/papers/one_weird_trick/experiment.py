@@ -8,10 +8,6 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tracing.model_preset import classification_loss
-from geartrain.models.tracing.traceable_model import Model
-from geartrain.models.zoo.alexnet import alexnet
 from geartrain.papers.shared.checks import agreement, claimed, gain, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.image_task import (
@@ -22,11 +18,15 @@ from geartrain.papers.shared.image_task import (
 )
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.spec import LinkSpec, NodeGroup, Star
-from geartrain.perf.workload.spec import Workload
+from geartrain.reports.charts import ChartAxis
 from geartrain.run.arguments import resolve_workload
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.cluster.spec import LinkSpec, NodeGroup, Star
+from geartrain.simulator.models.tracing.model_preset import classification_loss
+from geartrain.simulator.models.tracing.traceable_model import Model
+from geartrain.simulator.workload.spec import Workload
+from geartrain.tasks.models.alexnet import alexnet
 
 # Table 1 of the paper, in which 90 epochs of 1.281 million images take 98.05 hours on one GPU.
 LOCAL_BATCH = 128

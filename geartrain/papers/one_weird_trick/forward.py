@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.modules import intercept_module_calls
-from geartrain.perf.capture.memory_tracker import map_tensors
-from geartrain.perf.layout import ShardedHead
+from geartrain.simulator.capture.memory_tracker import map_tensors
+from geartrain.training.layout import ShardedHead
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss

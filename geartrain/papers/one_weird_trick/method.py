@@ -9,23 +9,27 @@ import torch
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.step_graph_replay import StepGraphReplayWorker
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.papers.one_weird_trick.forward import (
     find_final_linear_layers,
     verify_head_can_be_sharded,
 )
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.graph.cost import layout_cost
-from geartrain.perf.graph.sharded_classifier import classifier_linear_names, has_parameter_heavy_head, with_global_batch
-from geartrain.perf.layout import ActivationExchange, ParallelLayout, ShardedHead
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.graph.cost import layout_cost
+from geartrain.simulator.graph.sharded_classifier import (
+    classifier_linear_names,
+    has_parameter_heavy_head,
+    with_global_batch,
+)
+from geartrain.simulator.models.workload_cache import cached_task_workload
+from geartrain.simulator.timing_only.step_graph_replay import StepGraphReplayWorker
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.strategy import Equivalence, Paper, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Positive
+from geartrain.training.layout import ActivationExchange, ParallelLayout, ShardedHead
 from geartrain.training.strategy_api import Batches, Context, Service, StepResult, Task, Worker
 
 
@@ -147,7 +151,7 @@ class OneWeirdTrick(Strategy):
         # Import lazily: DTensor and FSDP take as long to load as PyTorch, and predictions do not need them.
         from geartrain.papers.one_weird_trick.worker import ShardedHeadWorker
 
-        with uncharged():
+        with untimed():
             layout = self._verified_layout(task, ctx.num_workers)
         return ShardedHeadWorker(ctx, task, layout, self.head_lr_scale)
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.osdp.method import OSDP
 from geartrain.papers.shared.checks import claimed, gain
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.layout_search import GIB, best_batch, titan_server
-from geartrain.perf.cluster.batch_split import candidate_batch_sizes
-from geartrain.prediction.prediction import Prediction
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.batch_split import candidate_batch_sizes
 
 WORKERS = 8
 FSDP_SLICES = 2

@@ -7,16 +7,16 @@ from dataclasses import dataclass, replace
 
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.papers.osdp.partial_replication import PartiallyReplicatedLayouts
-from geartrain.perf.cluster.batch_split import candidate_batch_sizes
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.layout_search.base import ShardingSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, with_microbatches
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.batch_split import candidate_batch_sizes
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
+from geartrain.tuning.layout_search.base import ShardingSearch
+from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, with_microbatches
 
 _DEFAULT_WEIGHT_SLICES = 4
 

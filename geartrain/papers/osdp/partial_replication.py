@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+from geartrain.common.module_patterns import format_module_pattern
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.graph.kernel_sharding import find_matmul
-from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
-from geartrain.perf.graph.partitioned_model import partition_workload
-from geartrain.perf.module_patterns import format_module_pattern
-from geartrain.perf.workload.spec import ParameterSpec, Workload
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.graph.kernel_sharding import find_matmul
+from geartrain.simulator.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
+from geartrain.simulator.graph.partitioned_model import partition_workload
+from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.workload.spec import ParameterSpec, Workload
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 _MAX_CHOICES_PER_BLOCK = 48

@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.paro.method import PaRO
 from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster import Cluster
-from geartrain.prediction.analytical import predict
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.prediction.analytical import predict
 
 WORKERS = 32
 MICROBATCHES = 10

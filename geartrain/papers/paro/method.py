@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.layout_search.base import ShardingSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, fit_with_fewest_microbatches
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.strategy import Equivalence, Paper, Roles
 from geartrain.training.core.strategy_options import Count
+from geartrain.tuning.layout_search.base import ShardingSearch
+from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, fit_with_fewest_microbatches
 
 PaROSharding = Literal["NNN", "NNI", "NII", "INI", "III", "NNG", "NIG", "NGG", "ING", "IIG", "IGG", "GNG", "GIG", "GGG"]
 """Sharding of parameters, gradients and optimizer state: N is none, I is intra-group and G is global."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, gain, needs_software
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.setups import changed_cluster
+from geartrain.reports.charts import ChartAxis
 
 WORKERS = 8
 LOCAL_BATCH = 32

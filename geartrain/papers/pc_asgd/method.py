@@ -9,10 +9,10 @@ from typing import Annotated, Literal
 import torch
 from torch import Tensor
 
-from geartrain.distributed.averaging import gossip_graphs
-from geartrain.distributed.averaging.flat_tensors import FlatModel
-from geartrain.distributed.averaging.replica_groups import average_with_buffers
-from geartrain.distributed.compression.base import at_least_fp32
+from geartrain.comm.averaging import gossip_graphs
+from geartrain.comm.averaging.flat_tensors import FlatModel
+from geartrain.comm.averaging.replica_groups import average_with_buffers
+from geartrain.comm.codecs.base import at_least_fp32
 from geartrain.papers.pc_asgd.stale_models import MAX_DELAY, NeighborModel, StaleModelExchange
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy

@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
+from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.training.core.context import Context
 
 MAX_DELAY = 16

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.papers.shared.checks import claimed, gain, needs_hardware
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.prediction.analytical import predict
-from geartrain.run.compare.compare import compare
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.models.workload_cache import cached_task_workload
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.tasks.registry import get_task
+from geartrain.tuning.compare.compare import compare
 
 # As in the paper, only the ring overlaps communication with backward.
 SERVER = "parameter server"

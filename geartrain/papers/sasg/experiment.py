@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import harmonic_mean
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import (
@@ -16,6 +15,7 @@ from geartrain.papers.shared.image_task import (
 )
 from geartrain.papers.shared.lab import Lab, TrainedRuns
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
+from geartrain.reports.charts import ChartAxis
 
 DENSITY = 0.01
 # A baseline's uploads over SASG's, as means of three logged seeds: for CIFAR-10 and for MNIST.

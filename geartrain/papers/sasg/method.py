@@ -12,18 +12,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.compression.base import Codec, CodecState, Payload, pack_bytes, unpack_bytes
-from geartrain.distributed.compression.dense import Dense
-from geartrain.distributed.compression.error_feedback import ErrorFeedback
-from geartrain.distributed.compression.top_k import PerTensorTopKCodec
-from geartrain.distributed.exchange.reducer import bucket_specs
-from geartrain.distributed.servers.asynchronous_strategy import single_server_roles
-from geartrain.perf.capture.compute_accounting import cache_op_costs
+from geartrain.comm.codecs.base import Codec, CodecState, Payload, pack_bytes, unpack_bytes
+from geartrain.comm.codecs.dense import Dense
+from geartrain.comm.codecs.error_feedback import ErrorFeedback
+from geartrain.comm.codecs.top_k import PerTensorTopKCodec
+from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.comm.exchange.reducer import bucket_specs
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.compute_accounting import cache_op_costs
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Proportion

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Literal
 
-from geartrain.display.number_format import format_metric, format_number
+from geartrain.common.number_format import format_metric, format_number
 
 Effect = Literal["seen", "smaller than published", "not seen", "not testable here"]
 

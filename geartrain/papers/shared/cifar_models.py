@@ -7,12 +7,12 @@ from functools import cache
 import torch
 from torch import nn
 
-from geartrain.models.tasks.cifar import cifar_resnet
-from geartrain.models.tracing.model_preset import classification_loss
-from geartrain.models.tracing.traceable_model import Model, trace_model
-from geartrain.models.workload_options import WorkloadOptions
-from geartrain.models.zoo.vgg import vgg16
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.models.tracing.model_preset import classification_loss
+from geartrain.simulator.models.tracing.traceable_model import Model, trace_model
+from geartrain.simulator.models.workload_options import WorkloadOptions
+from geartrain.simulator.workload.spec import Workload
+from geartrain.tasks.cifar import cifar_resnet
+from geartrain.tasks.models.vgg import vgg16
 
 _NUM_CLASSES = 10
 

@@ -19,9 +19,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.models import ComputeModel, OpCost
-from geartrain.perf.workload.spec import Kernel, Workload
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.workload.spec import Kernel, Workload
 
 _CONV_OP_NAME = "aten.convolution.default"
 _INPUT_TILE = 6

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from geartrain.common.units import parse_bandwidth, parse_time
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.spec import Host, LinkSpec, NodeGroup, Star
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.cluster.spec import Host, LinkSpec, NodeGroup, Star
 
 CPU_CORE = Device(
     name="CPU core", flops={"fp32": 32e9, "fp64": 16e9}, memory=2**34, memory_bandwidth=10e9, source="chosen"
 )
-"""One worker of a linear model. Its compiled loops run at the fixed rate of `geartrain.perf.compute.host_work`."""
+"""One worker of a linear model. Its compiled loops run at the fixed rate of `geartrain.simulator.compute.host_work`."""
 
 SHARED_MEMORY = LinkSpec(bandwidth=10e9, latency=0.5e-6)
 """Between the cores of a machine; chosen."""

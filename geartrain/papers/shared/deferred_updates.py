@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import RunError
 from geartrain.papers.shared.parameter_order import ForwardParameterUseTracker, parameters_per_module
-from geartrain.perf.gradient_buckets import group_consecutive_by_size
 from geartrain.training.core.backward import step_in_place
+from geartrain.training.core.bucket_plan import group_consecutive_by_size
 from geartrain.training.core.buckets import (
     Bucket,
     BucketLayout,

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Literal
 
-from geartrain.display.charts import ChartAxis, display_unit
 from geartrain.papers.shared.checks import MIN_GAIN, WEAKEST_FIRST, ClaimCheck, Measurement, format_ratios
+from geartrain.reports.charts import ChartAxis, display_unit
 
 Topic = Literal[
     "data parallelism",

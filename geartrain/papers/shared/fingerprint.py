@@ -18,19 +18,19 @@ from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster import Cluster
-from geartrain.perf.compute.models import step_times
-from geartrain.perf.trace.step_times import WARMUP_STEPS
-from geartrain.prediction.analytical import estimate_step_cost
-from geartrain.prediction.run_spec import RunSpec
-from geartrain.results.run_result import RunResult
 from geartrain.run.arguments import resolve_workload
-from geartrain.run.compare.compare import compare
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.compute.models import step_times
+from geartrain.simulator.prediction.analytical import estimate_step_cost
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import replace_options
+from geartrain.training.results.run_result import RunResult
 from geartrain.training.task.definition import Task
+from geartrain.training.trace.step_times import WARMUP_STEPS
+from geartrain.tuning.compare.compare import compare
 
 TOLERANCE = 1e-4
 """The relative difference that other processors and versions of PyTorch may cause."""

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import Dataset, Subset
 
-from geartrain.models.tasks.cifar import CIFARImages, cifar_resnet
-from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.models.tasks.fashion_mnist import FashionMNIST
-from geartrain.models.tasks.mnist import MNIST
-from geartrain.models.tasks.scheduled_task import ScheduledTask
+from geartrain.tasks.cifar import CIFARImages, cifar_resnet
+from geartrain.tasks.classification_losses import classification_loss, classification_metrics
+from geartrain.tasks.fashion_mnist import FashionMNIST
+from geartrain.tasks.mnist import MNIST
+from geartrain.tasks.scheduled_task import ScheduledTask
 from geartrain.training.task.definition import Task
 
 MNIST_EPOCH = 60_000

@@ -18,20 +18,11 @@ from typing import Literal, TypeVar
 
 from geartrain.common.errors import RunError
 from geartrain.common.metric_names import is_lower_better
-from geartrain.display.number_format import format_workers
+from geartrain.common.number_format import format_workers
+from geartrain.common.progress_reporter import NullProgress, ProgressReporter
 from geartrain.papers.shared.fingerprint import option_values, run_values, shorten, strategy_fingerprint, task_values
 from geartrain.papers.shared.saved_runs import load_or_train
-from geartrain.perf.cluster import Cluster, Placement
-from geartrain.perf.cluster.batch_split import even_split_size
-from geartrain.perf.cluster.overrides import NodeOverride
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.trace.progress import NullProgress, ProgressReporter
 from geartrain.planning.types import PlanRequest
-from geartrain.prediction.analytical import estimate_step_cost
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.run_spec import RunSpec
-from geartrain.prediction.simulated import simulate
-from geartrain.results.run_result import RunResult
 from geartrain.run.arguments import (
     ClusterLike,
     StrategyLike,
@@ -41,12 +32,21 @@ from geartrain.run.arguments import (
     resolve_task,
     resolve_workload,
 )
-from geartrain.run.compare.compare import build_grid
-from geartrain.run.compare.runner import run_grid
 from geartrain.run.options import RunOptions
 from geartrain.run.run import Run
+from geartrain.simulator.cluster import Cluster, Placement
+from geartrain.simulator.cluster.overrides import NodeOverride
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.prediction.analytical import estimate_step_cost
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.simulated import simulate
 from geartrain.strategies import parse
+from geartrain.training.batch_split import even_split_size
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.results.run_result import RunResult
+from geartrain.tuning.compare.compare import build_grid
+from geartrain.tuning.compare.runner import run_grid
 
 _Value = TypeVar("_Value")
 

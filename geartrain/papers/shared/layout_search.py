@@ -8,9 +8,9 @@ from dataclasses import replace
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.papers.shared.lab import FullSizeJob
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster import Cluster
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.prediction import Prediction
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.training.core.strategy import Strategy
 
 GIB = 2**30

@@ -44,7 +44,7 @@ class ScheduledLocalSGD(LocalSGD):
         )
 
     @property
-    def can_sit_out(self) -> bool:
+    def can_skip_steps(self) -> bool:
         return False
 
     @property

@@ -11,13 +11,13 @@ from statistics import fmean
 
 import numpy as np
 
-from geartrain.display.charts import ChartAxis
-from geartrain.display.number_format import format_workers
+from geartrain.common.number_format import format_workers
 from geartrain.papers.shared.checks import Measurement, is_gain
 from geartrain.papers.shared.findings import LinePlot, Payoff, TodayComparison, against_today
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.quantities import QUANTITIES, QuantityName
 from geartrain.papers.shared.tuning import Timeable, step_time, tune
+from geartrain.reports.charts import ChartAxis
 
 _BREAK_EVEN_PRECISION = 1.04
 

@@ -9,9 +9,9 @@ from typing import Literal, TypeVar
 
 from pydantic import BaseModel
 
-from geartrain.display.charts import ChartAxis
-from geartrain.perf.cluster import Cluster, Placement
-from geartrain.perf.cluster.spec import Matrix
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.cluster import Cluster, Placement
+from geartrain.simulator.cluster.spec import Matrix
 
 _Spec = TypeVar("_Spec", bound=BaseModel)
 

@@ -8,18 +8,18 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
 from geartrain.common.errors import RunError
-from geartrain.display.charts import ChartAxis
-from geartrain.display.number_format import format_number
-from geartrain.models.tasks.scheduled_task import ScheduledTask
+from geartrain.common.number_format import format_number
 from geartrain.papers.shared.checks import ClaimCheck, gain, parity, speedups
 from geartrain.papers.shared.findings import LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
-from geartrain.results.equal_time import is_tie
+from geartrain.reports.charts import ChartAxis
+from geartrain.reports.equal_time import is_tie
 from geartrain.run.arguments import ClusterLike
-from geartrain.run.compare.grid import MAX_STEPS_FACTOR
-from geartrain.run.compare.targets import end_of_schedule
 from geartrain.strategies import parse
+from geartrain.tasks.scheduled_task import ScheduledTask
 from geartrain.training.task.definition import Task
+from geartrain.tuning.compare.grid import MAX_STEPS_FACTOR
+from geartrain.tuning.compare.targets import end_of_schedule
 
 ACCURACY_MARGIN = 0.01
 RELATIVE_LOSS_MARGIN = 0.02

@@ -13,8 +13,8 @@ from pydantic import BaseModel, ValidationError
 
 from geartrain.common.output_files import make_folder, write_files_into_folder
 from geartrain.papers.shared.fingerprint import changed_values
-from geartrain.perf.trace.run_files import pretty_json
-from geartrain.results.run_result import RunResult
+from geartrain.training.results.run_result import RunResult
+from geartrain.training.trace.run_files import pretty_json
 
 
 class _SavedRun(BaseModel):

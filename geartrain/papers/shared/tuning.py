@@ -10,15 +10,15 @@ from geartrain.common.errors import InsufficientMemoryError
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainingJob
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import search, tune_strategy_options
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.prediction import Prediction
 from geartrain.run.arguments import StrategyLike
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import split_name_and_options, with_options
 from geartrain.training.task.definition import Task
+from geartrain.tuning.layout_search.base import LayoutSearch
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, format_ratios, gain, within
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -12,7 +11,8 @@ from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.uneven_pipeline.cost import Ranks, WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import StagePlan
 from geartrain.papers.spp.partitioner import partition_stages
-from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 
 PUBLISHED_SPEEDUP = 2.57
 MIN_RELATIVE_SPEED = 0.95  # a planner that is near the optimum loses to no baseline by more than this

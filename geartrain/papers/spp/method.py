@@ -31,7 +31,6 @@ from itertools import permutations
 from typing import Literal
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
@@ -49,17 +48,18 @@ from geartrain.papers.shared.uneven_pipeline.synchronous_cost import Synchronous
 from geartrain.papers.shared.uneven_pipeline.worker import SynchronousStageWorker
 from geartrain.papers.spp.device_order import min_cut_order
 from geartrain.papers.spp.partitioner import partition_stages
-from geartrain.perf.graph.pipeline_partition import balance_chunks
-from geartrain.perf.graph.pipeline_schedules import (
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.graph.pipeline_partition import balance_chunks
+from geartrain.simulator.workload.pipeline_chunks import format_split_points, with_sequential_blocks
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.model_parallel.pipeline_schedules import (
     PipelineScheduleTable,
     gpipe_schedule,
     interleaved_1f1b_schedule,
     one_f_one_b_schedule,
     parse_schedule,
 )
-from geartrain.perf.workload.pipeline_chunks import format_split_points, with_sequential_blocks
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.strategy_api import Context, Task, Worker

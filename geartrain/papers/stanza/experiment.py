@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, gain
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
+from geartrain.reports.charts import ChartAxis
 
 # The abstract's range, on EC2 instances with V100s at 10 Gbit/s.
 LARGEST_SPEEDUP = 13.9

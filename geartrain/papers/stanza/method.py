@@ -7,15 +7,15 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement, StageAssignment, StagePlan
 from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineStrategy
 from geartrain.papers.shared.uneven_pipeline.synchronous_cost import SynchronousPipelineCost
-from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, parse_schedule
-from geartrain.perf.graph.sharded_classifier import classifier_linear_names
-from geartrain.perf.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.graph.sharded_classifier import classifier_linear_names
+from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable, parse_schedule
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 

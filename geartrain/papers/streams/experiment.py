@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import claimed, gain, speedups, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainingJob
@@ -13,7 +12,8 @@ from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import uniform_workload
 from geartrain.papers.streams.task import NUM_FEATURES, KrasulinaPCATask, LogisticStreamTask
-from geartrain.perf.compute.models import Roofline
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.compute.models import Roofline
 
 # For T samples, the theory allows batches of about T^(1/2), or T^(3/4) with acceleration.
 SAMPLES = 65_536

@@ -11,16 +11,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.comm.averaging import gossip_graphs
+from geartrain.comm.averaging.flat_tensors import FlatModel
+from geartrain.comm.averaging.replica_groups import average_with_buffers
+from geartrain.comm.codecs.base import at_least_fp32
+from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
+from geartrain.comm.gradients.grad_reduce import make_grad_reducer
 from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_INT_OPTION
-from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging import gossip_graphs
-from geartrain.distributed.averaging.flat_tensors import FlatModel
-from geartrain.distributed.averaging.replica_groups import average_with_buffers
-from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
-from geartrain.distributed.compression.base import at_least_fp32
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Equivalence, Paper, Strategy

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tasks.fashion_mnist import FashionMNIST
 from geartrain.papers.shared.checks import agreement, claimed, gain, needs_software
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.image_task import (
@@ -14,6 +12,8 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import changed_cluster, uniform_workload
+from geartrain.reports.charts import ChartAxis
+from geartrain.tasks.fashion_mnist import FashionMNIST
 
 WORKERS = 8
 LOCAL_BATCH = 64

@@ -31,25 +31,25 @@ from typing import Annotated
 
 import torch
 
+from geartrain.comm.collectives.background import HostTransfers
+from geartrain.comm.collectives.groups import new_world_group
+from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.comm.gradients.grad_reduce import BlockingCollectiveGradReducer
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.collectives.background import HostTransfers
-from geartrain.distributed.collectives.groups import new_world_group
-from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.gradient_exchange.grad_reduce import BlockingCollectiveGradReducer
 from geartrain.papers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.packets import HEADER_BYTES
 from geartrain.papers.switchml.protocol.quantization import dequantize_cost, quantize_cost
 from geartrain.papers.switchml.protocol.sliding_window import num_header_only_packets
 from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.cluster.spec import Matrix
-from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
+from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.simulator.cluster.spec import Matrix
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Positive, Range, Size
 from geartrain.training.strategy_api import (
@@ -318,7 +318,7 @@ class SwitchHooks(GradientSyncHooks):
 
     def after_backward(self) -> None:
         super().after_backward()
-        with uncharged():
+        with untimed():
             nonzero = []
             for parameter in self._parameters:
                 if parameter.grad is not None and parameter.numel() and not parameter.is_meta:

@@ -8,7 +8,6 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
-from geartrain.models.tasks import fashion_mnist, mnist
 from geartrain.papers.shared.checks import claimed, gain, needs_hardware
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
 from geartrain.papers.shared.findings import Findings, TodayComparison
@@ -18,6 +17,7 @@ from geartrain.papers.shared.recipe import Method, Outcome, PaperRecipe, Sources
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
 from geartrain.papers.shared.sparse_linear.task import SparseLinearTask
 from geartrain.papers.shared.tuning import Timed, timed_by_training
+from geartrain.tasks import fashion_mnist, mnist
 
 CORES = 16
 MACHINE = cpu_cluster("16-cores", CPU_CORE, CORES, SHARED_MEMORY, SHARED_MEMORY)

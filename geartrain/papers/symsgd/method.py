@@ -22,9 +22,9 @@ from geartrain.papers.shared.sparse_linear.worker import (
     SparseBatchShard,
     SparseLinearWorker,
 )
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
-from geartrain.perf.cluster.batch_split import shard_range
-from geartrain.perf.compute.host_work import compiled_cpu_loop_cost, count_row_multiply_adds
+from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, count_row_multiply_adds
+from geartrain.training.batch_split import shard_range
+from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.strategy import Paper, Requirements, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Range
 from geartrain.training.strategy_api import Batches, Context, Task, Worker
@@ -218,13 +218,13 @@ class SymSGDWorker(SparseLinearWorker):
         if self._shares_results:
             self._combined_outputs = shard_range(self._problem.num_outputs, ctx.num_workers, ctx.rank)
         if machine is not None:
-            with uncharged():
+            with untimed():
                 shared = machine.zeros_like(torch.from_numpy(self.weights)).numpy()
             shared[:] = self.weights
             self.weights = shared
             machine.barrier()  # or a slow worker could overwrite a checkpoint that another has loaded
 
-    @uncharged()
+    @untimed()
     def _allocate_for_results(self, shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
         """Return zeros, which are the same memory on all workers if they read each other's results."""
         zeros = np.zeros(shape, dtype)
@@ -299,7 +299,7 @@ class SymSGDWorker(SparseLinearWorker):
         machine = self._machine
         if machine is not None:
             machine.barrier()  # nobody still reads the weights for an evaluation or a checkpoint
-        with uncharged():
+        with untimed():
             offsets = torch.randint(_NUM_PROJECTION_OFFSETS, (len(shards),)).tolist()  # seeded per step and rank
         loss = 0.0
         for shard, offset in zip(shards, offsets, strict=True):

@@ -11,11 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
-from geartrain.perf.comm.transfer_times import native_collective_cost, route_uneven_all_to_all
-from geartrain.perf.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
-from geartrain.perf.workload.spec import Layer, ParameterSpec
+from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
+from geartrain.simulator.network.transfer_times import native_collective_cost, route_uneven_all_to_all
+from geartrain.simulator.workload.spec import Layer, ParameterSpec
 from geartrain.strategies.data_parallel.ddp import DDP
 
 NUM_REQUEST_PARTS = 3

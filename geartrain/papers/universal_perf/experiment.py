@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import geometric_mean
 
-from geartrain.display.charts import ChartAxis
 from geartrain.papers.shared.checks import agreement, claimed, gain, needs_hardware, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.perf.compute.device_profile import HostOverheads, ProfiledCompute, load_profile
+from geartrain.reports.charts import ChartAxis
+from geartrain.simulator.compute.device_profile import HostOverheads, ProfiledCompute, load_profile
 
 
 @dataclass(frozen=True, kw_only=True)

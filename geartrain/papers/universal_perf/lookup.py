@@ -17,7 +17,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.nn import functional as F
 
 from geartrain.papers.universal_perf.cost import NUM_REQUEST_PARTS
-from geartrain.perf.capture.memory_tracker import map_tensors
+from geartrain.simulator.capture.memory_tracker import map_tensors
 from geartrain.training.core.buckets import is_gradient_unused
 from geartrain.training.strategy_api import Context, StrategyError
 

@@ -13,11 +13,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.papers.universal_perf.cost import TableWiseCostModel, embedding_table_specs
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.strategy import Equivalence, Paper, Strategy
 
 if TYPE_CHECKING:
@@ -124,12 +124,12 @@ class TableWise(Strategy):
         return replace(self, sharder="size", owners="+".join(str(owner) for owner in owners))
 
     def check_task(self, task: Task, num_workers: int) -> None:
-        from geartrain.models.tasks.timing_only import TimingOnlyTask
-        from geartrain.models.tracing.meta_device import build_meta_model, copy_to_meta
         from geartrain.papers.universal_perf.worker import (
             check_task_supports_table_sharding,
             find_embedding_tables,
         )
+        from geartrain.simulator.models.tracing.meta_device import build_meta_model, copy_to_meta
+        from geartrain.simulator.timing_only.task import TimingOnlyTask
 
         if isinstance(task, TimingOnlyTask):
             self._build_step_cost_model(task.workload, num_workers).check_optimizer_is_modeled()
@@ -146,12 +146,12 @@ class TableWise(Strategy):
         return (_NO_TABLES_NOTE,)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        from geartrain.models.tasks.timing_only import TimingOnlyTask
-        from geartrain.models.tasks.workload_cache import cached_task_workload
         from geartrain.papers.universal_perf.simulated_worker import SimulatedTableWiseWorker
         from geartrain.papers.universal_perf.worker import TableWiseWorker, has_embedding_tables
+        from geartrain.simulator.models.workload_cache import cached_task_workload
+        from geartrain.simulator.timing_only.task import TimingOnlyTask
 
-        with uncharged():
+        with untimed():
             has_tables = has_embedding_tables(task)
         if not has_tables:
             return DDP().bind_worker(ctx, task)

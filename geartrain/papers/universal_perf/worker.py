@@ -12,15 +12,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
-from geartrain.distributed.parallel.layout.deferred_init import DeferredInitModel
-from geartrain.distributed.parallel.layout.full_model import FullModelGatherer
-from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tracing.meta_device import build_meta_model
+from geartrain.comm.gradients.grad_reduce import make_grad_reducer
 from geartrain.papers.universal_perf.cost import embedding_table_specs
 from geartrain.papers.universal_perf.lookup import RemoteEmbeddingBag, ShardedTableLookups
+from geartrain.simulator.models.tracing.meta_device import build_meta_model
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.model_parallel.execution.deferred_init import DeferredInitModel
+from geartrain.strategies.model_parallel.execution.full_model import FullModelGatherer
+from geartrain.strategies.model_parallel.execution.lazy_storage import ParameterReplacer
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import GradientSyncHooks
 from geartrain.training.core.initial_sync import check_same_digest

@@ -35,8 +35,8 @@ from geartrain.common.output_files import (
 from geartrain.planning.cli.job_flags import JobCommand, pop_models, with_job_flags
 
 if TYPE_CHECKING:
-    from geartrain.display.result import Result
-    from geartrain.prediction.prediction import Prediction
+    from geartrain.common.result import Result
+    from geartrain.simulator.prediction.prediction import Prediction
 
 _SWEEP_FILES = ("index.html", "curves.svg", "map.svg", "sweep.json", "sweep.csv")
 

@@ -8,10 +8,6 @@ from typing import Any
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.perf.graph.model_structure import analyze_structure
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.emit.target import (
     HF_KEY_BY_MODEL_OPTION,
     LAUNCH_SCRIPT,
@@ -23,7 +19,11 @@ from geartrain.planning.emit.target import (
 )
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.graph.model_structure import analyze_structure
+from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
+from geartrain.simulator.workload.spec import Workload
+from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 _FLAGS_BY_PRECISION: Mapping[str, dict[str, Any]] = {
     "bf16_mixed": {"bf16": True},

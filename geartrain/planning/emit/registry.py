@@ -6,7 +6,6 @@ from collections.abc import Mapping
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
-from geartrain.perf.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
 from geartrain.planning.emit.hf_trainer import ACCELERATE_TARGET, DEEPSPEED_TARGET
 from geartrain.planning.emit.megatron import MEGATRON_TARGET
 from geartrain.planning.emit.target import TargetFramework
@@ -15,6 +14,7 @@ from geartrain.planning.emit.train_command import GEARTRAIN_TARGET
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.settings import TRAINER_FRAMEWORKS
+from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
 
 EMIT_TARGETS: Mapping[str, TargetFramework] = {
     "geartrain": GEARTRAIN_TARGET,

@@ -9,14 +9,14 @@ from dataclasses import dataclass
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.perf.graph.framework_profiles import EAGER, FrameworkSpec
-from geartrain.perf.graph.model_structure import analyze_structure
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.prediction.assumptions import describe_training_settings
-from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
+from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
+from geartrain.simulator.graph.model_structure import analyze_structure
+from geartrain.simulator.prediction.assumptions import describe_training_settings
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.options import PipelineOptions
+from geartrain.tuning.layout_search.space import CandidateLayout, LayoutSearchSpace
 
 LAUNCH_SCRIPT = "train.sh"
 HF_KEY_BY_MODEL_OPTION = {

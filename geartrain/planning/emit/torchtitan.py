@@ -7,9 +7,6 @@ from importlib import resources
 from itertools import accumulate, pairwise
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.emit.target import (
     LAUNCH_SCRIPT,
     TargetFramework,
@@ -20,7 +17,10 @@ from geartrain.planning.emit.target import (
 )
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
+from geartrain.simulator.workload.spec import Workload
+from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 _MODEL_AND_FLAVOR_BY_PRESET = {
     **{f"llama3.2-{size.lower()}": ("llama3", size) for size in ("1B", "3B")},

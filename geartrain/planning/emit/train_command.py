@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from geartrain.perf.graph.framework_profiles import EAGER
 from geartrain.planning.emit.target import (
     LAUNCH_SCRIPT,
     TargetFramework,
@@ -12,9 +11,10 @@ from geartrain.planning.emit.target import (
 )
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.strategies.model_parallel.search_space import LayoutSearchSpace
+from geartrain.simulator.graph.framework_profiles import EAGER
 from geartrain.strategies.options import PrecisionOptions
 from geartrain.training.core.strategy_parser import replace_options
+from geartrain.tuning.layout_search.space import LayoutSearchSpace
 
 _CONFIG_FILE = "train.toml"
 

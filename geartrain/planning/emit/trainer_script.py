@@ -40,7 +40,7 @@ def load_model(job: dict[str, Any], name: str | None) -> Any:
     if settings := read_settings("lora_config.json"):
         import peft
 
-        from geartrain.models.tracing.lora import unadaptable_layers
+        from geartrain.simulator.models.tracing.lora import unadaptable_layers
 
         settings |= {"task_type": PEFT_TASKS[job["head"]], "exclude_modules": unadaptable_layers(model)}
         # prepare_model_for_kbit_training would need more memory than was planned.
@@ -54,8 +54,8 @@ def load_model(job: dict[str, Any], name: str | None) -> Any:
 
 def load_samples(job: dict[str, Any], data: str, tokenizer: Any) -> tuple[Any, Any]:
     """Return the examples of a causal language model, and their collator. The loss leaves out prompts and padding."""
-    from geartrain.models.tasks.causal_lm.documents import load_documents
-    from geartrain.models.tasks.causal_lm.packing import PackedSequences, pack
+    from geartrain.tasks.causal_lm.documents import load_documents
+    from geartrain.tasks.causal_lm.packing import PackedSequences, pack
 
     documents, notes = load_documents(data, tokenizer, job["seq_len"])
     for note in notes:
@@ -75,7 +75,7 @@ def load_samples(job: dict[str, Any], data: str, tokenizer: Any) -> tuple[Any, A
 
 def load_pairs(job: dict[str, Any], data: str, tokenizer: Any) -> tuple[Any, Any]:
     """Return the examples of a classifier or an encoder-decoder, and their collator. Add any classes to `job`."""
-    from geartrain.models.tasks.causal_lm.records import find_files, read_records
+    from geartrain.tasks.causal_lm.records import find_files, read_records
 
     source, target = ("prompt", "completion") if job["head"] == "Seq2SeqLM" else ("text", "label")
     records = [record for file in find_files(data) for record in read_records(file)]

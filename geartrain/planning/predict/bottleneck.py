@@ -9,14 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.spec import Cluster
 from geartrain.planning.predict.what_if import get_cluster_value, with_cluster_value
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.bottleneck_types import Bottleneck, BottleneckExplanation, SuggestedImprovement
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.bottleneck_types import Bottleneck, BottleneckExplanation, SuggestedImprovement
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.tuning.layout_search.base import LayoutSearch
 
 _MIN_REPORTED_TIME_SAVING = 0.005
 """Smallest fraction of the step time that an improvement must save to be reported."""

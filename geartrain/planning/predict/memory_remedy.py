@@ -11,8 +11,6 @@ from operator import itemgetter
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.device import Device, find_device_preset
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.predict.what_if import with_unlimited_nodes
 from geartrain.planning.settings import (
     DEEPSPEED,
@@ -24,19 +22,21 @@ from geartrain.planning.settings import (
     with_settings,
     with_workload_options,
 )
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.bottleneck_types import FitStep, MemoryRemedy
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.cluster.device import Device, find_device_preset
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.bottleneck_types import FitStep, MemoryRemedy
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace, divisors
 from geartrain.strategies.model_parallel.zero import ZeRO3
 from geartrain.strategies.options import OffloadOptions
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_options import option_types
 from geartrain.training.core.strategy_parser import replace_options
+from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace, divisors
 
 _MAX_SUGGESTED_RANKS = 4096
 _MAX_SUGGESTED_MICROBATCHES = 1024

@@ -12,21 +12,21 @@ from pathlib import Path
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.options import Option
-from geartrain.display.progress import ProgressOption, make_progress
-from geartrain.perf.cluster import typical_cluster
+from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.planning.job import JobConfig
 from geartrain.planning.predict.prediction_list import Predictions, predict_all
 from geartrain.planning.predict.rescaling import rescale_to_measurement
 from geartrain.planning.settings import is_fine_tune, trainer_framework, with_settings
-from geartrain.prediction.run_spec import RunSpec
 from geartrain.run import arguments
 from geartrain.run.arguments import StrategyLike
 from geartrain.run.config import takes_fields_of
 from geartrain.run.run import LOCAL_CLUSTER_NAME, expand_run_grid, to_run_specs
+from geartrain.simulator.cluster import typical_cluster
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config
-from geartrain.strategies.model_parallel.layout_search.base import BatchSizeSearch, LayoutSearch
 from geartrain.strategies.registry import FRAMEWORK_CONFIG_SUFFIXES
 from geartrain.training.core.strategy_parser import split_strategy_list
+from geartrain.tuning.layout_search.base import BatchSizeSearch, LayoutSearch
 
 _DEFAULT_WORKER_COUNTS = (1, 2, 4, 8)
 _MAX_SHORT_SEQ_LEN = 1024

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.number_format import round_to_digits
 from geartrain.common.options import Option
 from geartrain.common.units import format_time, parse_time
-from geartrain.display.number_format import round_to_digits
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.run_spec import RunSpec
 
 _MAX_TIME_SCALE = 20
 

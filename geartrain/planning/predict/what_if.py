@@ -20,8 +20,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, closest_name
-from geartrain.perf.cluster.measurements import nested_key_paths
-from geartrain.perf.cluster.spec import Cluster, Matrix, TwoLevelTopology
+from geartrain.simulator.cluster.measurements import nested_key_paths
+from geartrain.simulator.cluster.spec import Cluster, Matrix, TwoLevelTopology
 
 ClusterSetter = Callable[[Cluster, float], Cluster]
 

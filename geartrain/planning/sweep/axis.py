@@ -28,9 +28,9 @@ from geartrain.common.units import (
     format_size,
     format_time,
 )
-from geartrain.perf.cluster.spec import Cluster
 from geartrain.planning.job import JobConfig
 from geartrain.planning.predict.what_if import CLUSTER_SETTERS, with_cluster_value
+from geartrain.simulator.cluster.spec import Cluster
 
 AxisValue = float | int | str
 

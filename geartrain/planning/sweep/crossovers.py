@@ -20,9 +20,9 @@ from geartrain.planning.sweep.grid import (
     predict_one_node,
     ranking_key,
 )
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.run_spec import RunSpec
 
 _MAX_BISECTIONS = 20
 

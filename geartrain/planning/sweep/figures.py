@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from string import ascii_uppercase
 
-from geartrain.display.charts import (
+from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, SweepGrid, SweepPoint
+from geartrain.reports.charts import (
     COLORS,
     GRAY_PALETTE_INDEX,
     PALETTE,
@@ -16,9 +17,8 @@ from geartrain.display.charts import (
     heatmap_chart,
     line_chart,
 )
-from geartrain.display.views import FigureView
-from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, SweepGrid, SweepPoint
-from geartrain.prediction.prediction import Prediction
+from geartrain.reports.views import FigureView
+from geartrain.simulator.prediction.prediction import Prediction
 
 MAX_PLOTTED_SLICES = 4
 """In a two-parameter sweep, the maximum number of values of the second parameter that get their own charts."""

@@ -11,9 +11,9 @@ from geartrain.planning.predict.bottleneck import single_node_spec
 from geartrain.planning.predict.predict import PredictOptions, build_prediction_specs
 from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.planning.sweep.axis import JOB_KEYS, STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import with_options
 

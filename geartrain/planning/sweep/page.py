@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from geartrain.display.rendering import render_template
-from geartrain.display.views import CellView, RowView, TableView
 from geartrain.planning.sweep.figures import fastest_strategy_heatmap, sweep_line_charts
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, SweepGrid
 from geartrain.planning.sweep.summary import summarize_sweep
 from geartrain.planning.sweep.table import format_throughput
+from geartrain.reports.rendering import render_template
+from geartrain.reports.views import CellView, RowView, TableView
 
 
 def sweep_html(grid: SweepGrid, title: str, setup: str) -> str:

@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from geartrain.display.result import DisplayItem, Paragraph, Result
+from geartrain.common.result import DisplayItem, Paragraph, Result
 from geartrain.planning.sweep.export import as_json, data_files, image_files
 from geartrain.planning.sweep.grid import SweepGrid
 from geartrain.planning.sweep.page import sweep_html
 from geartrain.planning.sweep.summary import summarize_sweep
 from geartrain.planning.sweep.table import TABLE_FOOTNOTE, sweep_table
-from geartrain.prediction.prediction import Prediction
+from geartrain.simulator.prediction.prediction import Prediction
 
 MAX_PRINTED_ROWS = 60
 """Maximum number of points for which the table is printed without `details`."""

@@ -10,7 +10,7 @@ from geartrain.planning.predict.predict import PredictOptions
 from geartrain.planning.sweep.axis import SweepAxis
 from geartrain.planning.sweep.crossovers import find_crossovers
 from geartrain.planning.sweep.grid import PredictFn, SweepGrid, evaluate_point
-from geartrain.prediction.analytical import predict
+from geartrain.simulator.prediction.analytical import predict
 
 
 def run_sweep(

@@ -8,7 +8,7 @@ from itertools import pairwise
 from geartrain.common.options import Option
 from geartrain.planning.sweep.axis import AxisValue, SweepAxis
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, StrategyCrossover, SweepGrid, SweepPoint
-from geartrain.prediction.prediction import Prediction, convergence_warnings
+from geartrain.simulator.prediction.prediction import Prediction, convergence_warnings
 
 MAX_SUMMARIZED_SLICES = 6
 """If the second swept parameter has more values than this, only its first, middle and last are summarized."""

@@ -9,22 +9,22 @@ from dataclasses import dataclass, field, replace
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.common.progress_bar import make_progress
 from geartrain.common.terminal_text import expand_plural_markers
-from geartrain.display.progress import make_progress
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
 from geartrain.planning.predict.predict import PredictOptions, build_prediction_specs
 from geartrain.planning.predict.prediction_list import REGISTERED_ALTERNATIVES
 from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_sweep_axis
 from geartrain.planning.sweep.grid import job_at
 from geartrain.planning.sweep.result import Sweep
 from geartrain.planning.sweep.runner import run_sweep
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.assumptions import describe_assumptions
-from geartrain.prediction.run_spec import RunSpec
-from geartrain.prediction.simulated import simulate as predict_by_simulation
 from geartrain.run import arguments
 from geartrain.run.arguments import WorkloadLike
 from geartrain.run.config import takes_fields_of
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.assumptions import describe_assumptions
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.simulated import simulate as predict_by_simulation
 from geartrain.training.core.strategy_options import changed_options, option_types
 
 DEFAULT_WORKERS = 8

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from rich.table import Table
 
-from geartrain.display.number_format import format_duration, format_number
-from geartrain.perf.trace.table_format import table_from_rows
+from geartrain.common.number_format import format_duration, format_number
+from geartrain.common.table_format import table_from_rows
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, SweepGrid
-from geartrain.prediction.prediction import Prediction, format_memory_use, format_speed
+from geartrain.simulator.prediction.prediction import Prediction, format_memory_use, format_speed
 
 TABLE_FOOTNOTE = "Samples per second. *: fastest; !: does not fit in memory; -: no prediction."
 """Explanation of the units and symbols, printed below the table."""

@@ -10,21 +10,21 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from geartrain.comm.codecs.base import at_least_fp32, nan_if_nonfinite, pack_bytes, unpack_bytes
+from geartrain.comm.codecs.dct import DCTTopK
 from geartrain.common.cache import LRUCache
 from geartrain.common.torch_compat import all_gather_single, mark_optimizer_stepped
-from geartrain.distributed import cost_terms
-from geartrain.distributed.compression.base import at_least_fp32, nan_if_nonfinite, pack_bytes, unpack_bytes
-from geartrain.distributed.compression.dct import DCTTopK
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
-from geartrain.distributed.exchange.bucket_cost import BucketCost, Shapes
-from geartrain.distributed.exchange.cost import DTYPES
-from geartrain.distributed.gradient_exchange.cost import step_cost_for_bucket_assignment
-from geartrain.perf.capture.compute_accounting import cache_op_costs
-from geartrain.perf.capture.op_cost import record_op_costs
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.compute.models import ComputeTimeFn
+from geartrain.simulator.capture.op_cost import record_op_costs
+from geartrain.simulator.compute.models import ComputeTimeFn
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.bucket import BucketCost, Shapes
+from geartrain.simulator.costs.exchange import DTYPES
+from geartrain.simulator.costs.gradient_exchange import step_cost_for_bucket_assignment
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.compute_accounting import cache_op_costs
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Momentum, Positive

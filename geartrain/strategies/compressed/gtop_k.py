@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geartrain.distributed.exchange_options import CodecOption, ExchangeName
+from geartrain.comm.exchange_options import CodecOption, ExchangeName
 from geartrain.strategies.compressed.preset import DDPPreset
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Equivalence, Paper

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geartrain.distributed.exchange_options import CodecOption
+from geartrain.comm.exchange_options import CodecOption
 from geartrain.strategies.compressed.preset import DDPPreset
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from geartrain.distributed.exchange_options import CodecOption, ExchangeName
+from geartrain.comm.exchange_options import CodecOption, ExchangeName
 from geartrain.strategies.compressed.preset import DDPPreset
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Range

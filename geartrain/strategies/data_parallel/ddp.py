@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
+from geartrain.comm.exchange_options import AllReduceAlgorithm, ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.bucket_cost import BucketCost, Shapes
-from geartrain.distributed.exchange_options import AllReduceAlgorithm, ExchangeOptions
-from geartrain.distributed.gradient_exchange.cost import bucketed_step_cost, delayed_step_cost
-from geartrain.perf.compute.models import ComputeTimeFn
-from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
-from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.compute.models import ComputeTimeFn
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.bucket import BucketCost, Shapes
+from geartrain.simulator.costs.gradient_exchange import bucketed_step_cost, delayed_step_cost
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
+from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.strategy import (
     Equivalence,
     OnResize,
@@ -63,7 +63,7 @@ class WholeModelStrategy(CheckpointingStrategy):
         return worker
 
     @property
-    def can_sit_out(self) -> bool:
+    def can_skip_steps(self) -> bool:
         return type(self).attach is DDP.attach and self.effect != "late"
 
     def _max_bucket_bytes(self) -> int | None:
@@ -98,7 +98,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             highest stable learning rate, and takes two more copies of the gradients. A lost worker means a restart.
 
     Costs, per worker and step, for M bytes of gradients on W workers: the ring sends 2 M (W - 1)/W bytes in 2 (W - 1)
-    messages per bucket, with uneven chunks counted exactly. See `geartrain.distributed.collectives` for the other
+    messages per bucket, with uneven chunks counted exactly. See `geartrain.comm.collectives` for the other
     algorithms; "native" uses the backend's algorithm for the bucket size. Memory: one extra copy of the gradients.
     With a codec, M is the size of its payload; "all_to_all" sends as much as the ring, and "all_gather" M (W - 1).
     Error feedback stores one more copy in float32, and encoding takes device time during backward.
@@ -209,7 +209,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         return self.exchange_roles(num_workers)
 
     def bind(self, ctx: Context, task: Task) -> TaskWorker | Service:
-        from geartrain.distributed.exchange.server_rank import bind_with_server
+        from geartrain.comm.exchange.server_rank import bind_with_server
 
         if self.exchange == "server":
             return bind_with_server(ctx, self.exchange_parts, lambda: self.bind_worker(ctx, task))
@@ -219,9 +219,9 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         return self.bucket_size
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        from geartrain.distributed.gradient_exchange.ddp_hooks import DDPHooks
-        from geartrain.distributed.gradient_exchange.delayed_hooks import DelayedHooks
-        from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
+        from geartrain.comm.gradients.ddp_hooks import DDPHooks
+        from geartrain.comm.gradients.delayed_hooks import DelayedHooks
+        from geartrain.comm.gradients.grad_reduce import make_grad_reducer
         from geartrain.training.strategy_api import bucketed_hooks
 
         self._reject_checkpointing_in_attach()
@@ -252,7 +252,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         """Return the hooks for a model with `sparse=True` embeddings, or None for any other model."""
         import torch
 
-        from geartrain.distributed.gradient_exchange.sparse_rows import SparseDDPHooks
+        from geartrain.comm.gradients.sparse_rows import SparseDDPHooks
         from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients, reject_sparse_gradients
 
         if self.needs_dense_gradients:
@@ -279,7 +279,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         if self.name != DDP.name or self.all_reduce_algorithm is None or self.delay:
             return None
         # `auto` imports this module, so it is looked up late.
-        describe_gain = pkgutil.resolve_name("geartrain.strategies.auto.hint:describe_gain")
+        describe_gain = pkgutil.resolve_name("geartrain.tuning.auto.hint:describe_gain")
         text: str | None = describe_gain(model, split, num_workers, task, steps)
         return text
 
@@ -365,8 +365,8 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         dtype: str,
         estimate_time: ComputeTimeFn,
     ) -> BucketCost:
-        from geartrain.distributed.exchange.cost import meta_spec, reduction_cost
-        from geartrain.distributed.gradient_exchange.momentum import add_momentum_cost
+        from geartrain.comm.gradients.momentum import add_momentum_cost
+        from geartrain.simulator.costs.exchange import meta_spec, reduction_cost
 
         is_masked = corrects_momentum and self.exchange_parts.codec.aggregation == "pairs"
         cost = reduction_cost(

@@ -10,17 +10,17 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import (
+from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
+from geartrain.comm.gradients.sharded_optimizer import (
     FlatShardOptimizer,
     merge_shard_states,
     shard_layout,
     sum_in_fixed_order,
 )
-from geartrain.distributed.gradient_exchange.shards import shard_sizes, tensor_indices_per_shard
+from geartrain.comm.gradients.shards import shard_sizes, tensor_indices_per_shard
+from geartrain.common.errors import StrategyError
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.data_parallel.ddp import DDP, WholeModelStrategy
 from geartrain.training.core.strategy import Requirements, Roles
 

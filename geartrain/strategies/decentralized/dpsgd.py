@@ -5,7 +5,7 @@
     adapt then combine   x_i(k+1) = sum_j W_ij (x_j(k) - lr * g_j(x_j(k)))        X <- (X - lr G(X)) W: cannot overlap
     result               the mean of all models, by one all-reduce at the end
 
-W is the mixing matrix of a graph, see `geartrain.distributed.averaging.mixing`. Delay-by-one is the uniform
+W is the mixing matrix of a graph, see `geartrain.comm.averaging.mixing`. Delay-by-one is the uniform
 graph, combine then adapt:
 
     x_i(k+1) = mean_j x_j(k) - lr * g_i(x_i(k))           an all-reduce of *models*, overlapped with compute
@@ -33,21 +33,21 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.comm.averaging import gossip_graphs
+from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.comm.averaging.mixing import GRAPH_NAMES, Mixing, format_graph, load_mixing, load_user_mixing
+from geartrain.comm.averaging.node_groups import assign_replica_groups, grouped_collective_cost
+from geartrain.comm.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
+from geartrain.comm.codecs.base import at_least_fp32
+from geartrain.comm.codecs.random_k import RandomK
+from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
+from geartrain.comm.collectives.surviving_ranks import average_over_survivors
+from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging import gossip_graphs
-from geartrain.distributed.averaging.flat_tensors import FlatTensors
-from geartrain.distributed.averaging.mixing import GRAPH_NAMES, Mixing, format_graph, load_mixing, load_user_mixing
-from geartrain.distributed.averaging.node_groups import assign_replica_groups, grouped_collective_cost
-from geartrain.distributed.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
-from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
-from geartrain.distributed.collectives.surviving_ranks import average_over_survivors
-from geartrain.distributed.compression.base import at_least_fp32
-from geartrain.distributed.compression.random_k import RandomK
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.exchange_options import CodecName
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.distributed.exchange_options import ExchangeName
+from geartrain.comm.exchange_options import ExchangeName
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.strategy import Equivalence, Paper
 

@@ -20,8 +20,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.distributed.averaging.flat_tensors import FlatTensors
-from geartrain.perf.capture.compute_accounting import cache_op_costs
+from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.training.core.compute_accounting import cache_op_costs
 from geartrain.training.core.hyperparameters import SCHEDULED_OPTIONS
 from geartrain.training.task.optimizer_mode import enter_train_mode
 

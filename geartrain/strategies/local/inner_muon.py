@@ -11,10 +11,10 @@ from torch.optim import Adam, AdamW, Optimizer
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.perf.capture.kernel_fit import KernelCostFitter
-from geartrain.perf.capture.op_cost import record_op_costs
-from geartrain.perf.workload.spec import ParameterSpec, Workload
+from geartrain.simulator.capture.kernel_fit import KernelCostFitter
+from geartrain.simulator.capture.op_cost import record_op_costs
+from geartrain.simulator.timing_only.task import TimingOnlyTask
+from geartrain.simulator.workload.spec import ParameterSpec, Workload
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.muon import MuonWithAdamW
 from geartrain.training.task.definition import Task

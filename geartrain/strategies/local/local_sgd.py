@@ -16,18 +16,19 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.comm.codecs.base import BucketSpec
+from geartrain.comm.exchange.reducer import Reducer, create_reducer
+from geartrain.comm.exchange.server_rank import bind_with_server
+from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
 from geartrain.common.torch_compat import scale_tensors_in_place
-from geartrain.distributed.averaging.flat_tensors import FlatTensors
-from geartrain.distributed.compression.base import BucketSpec
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.reducer import Reducer, create_reducer
-from geartrain.distributed.exchange.server_rank import bind_with_server
-from geartrain.distributed.exchange_options import ExchangeOptions
-from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.costs import local_sgd as cost
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.local import cost, inner_muon
+from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.fragment import (
     Fragment,
     assign_fragments,
@@ -166,8 +167,8 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             self.check_separate_rounds(f"participation={self.participation}")
         if self.local_epochs is not None:
             self.check_separate_rounds(f"local_epochs={self.local_epochs}")
-        if self.period_seconds is not None and (self.local_epochs is not None or not self.can_sit_out):
-            other = "local_epochs" if self.can_sit_out else "its own schedule"
+        if self.period_seconds is not None and (self.local_epochs is not None or not self.can_skip_steps):
+            other = "local_epochs" if self.can_skip_steps else "its own schedule"
             raise IncompatibleComponents(f"{self.name}: {other} decides the steps of a round; leave out period_seconds")
         if self.reset_optimizer:
             self.check_separate_rounds("reset_optimizer")
@@ -339,7 +340,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
         return self.takes_the_mean and not loses_steps and has_plain_steps
 
     @property
-    def can_sit_out(self) -> bool:
+    def can_skip_steps(self) -> bool:
         return True
 
     @property
@@ -554,7 +555,7 @@ class LocalSGDHooks(StepHooks):
     def _send_changes(self, phase: int, delay: int) -> None:
         self._send(_OpenRound("changes", phase, due=self._step + delay))
 
-    def sit_out(self, optimizer_step: Callable[[], Any]) -> None:
+    def skip_step(self, optimizer_step: Callable[[], Any]) -> None:
         if self._step < self._strategy.warmup:
             self._step_weight = 0.0
             self._send(_OpenRound("gradients", phase=0, due=self._step))

@@ -8,9 +8,9 @@ from dataclasses import dataclass, fields, replace
 import torch
 from torch import Tensor, nn
 
+from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.distributed.averaging.flat_tensors import FlatTensors
-from geartrain.distributed.exchange_options import ExchangeOptions
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements

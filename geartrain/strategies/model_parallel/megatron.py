@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions

@@ -11,24 +11,15 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.parallel.cross_replica_cost import sharded_replicas_step_cost
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.cost import layout_cost
-from geartrain.perf.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
-from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
-from geartrain.perf.graph.pipeline_partition import balanced_split_points
-from geartrain.perf.layout import (
-    BlockPlan,
-    CommOverlap,
-    MixedPrecision,
-    ParallelLayout,
-    PipelineScheduleName,
-    check_parallel_degrees,
-)
-from geartrain.perf.step_cost import Cost
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.cross_replica import sharded_replicas_step_cost
+from geartrain.simulator.graph.cost import layout_cost
+from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
+from geartrain.simulator.graph.pipeline_partition import balanced_split_points
+from geartrain.simulator.step_cost import Cost
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_options import (
     expand_mesh_sub_axes,
@@ -39,6 +30,7 @@ from geartrain.strategies.model_parallel.layout_options import (
     parse_mesh_axes,
     parse_rank_order,
 )
+from geartrain.strategies.model_parallel.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.options import (
     CheckpointOptions,
     OffloadOptions,
@@ -61,6 +53,14 @@ from geartrain.training.core.strategy import (
 )
 from geartrain.training.core.strategy_format import unnest_options
 from geartrain.training.core.strategy_options import Count, Size
+from geartrain.training.layout import (
+    BlockPlan,
+    CommOverlap,
+    MixedPrecision,
+    ParallelLayout,
+    PipelineScheduleName,
+    check_parallel_degrees,
+)
 
 if TYPE_CHECKING:
     from geartrain.training.core.context import Context
@@ -80,7 +80,7 @@ def limit_microbatches(count: int, samples: Sequence[int], task: Task | None) ->
         return count
     from torch import nn
 
-    from geartrain.models.tracing.meta_device import build_meta_model
+    from geartrain.simulator.models.tracing.meta_device import build_meta_model
 
     needs_pairs = any(isinstance(module, nn.BatchNorm1d) for module in build_meta_model(task).modules())
     return pairs if needs_pairs else count
@@ -337,7 +337,7 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         return self.framework
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        from geartrain.distributed.parallel.step_graph_replay import ShardedReplicasReplayWorker, StepGraphReplayWorker
+        from geartrain.simulator.timing_only.step_graph_replay import ShardedReplicasReplayWorker, StepGraphReplayWorker
 
         layout = self.layout(ctx.num_workers)
         if ctx.uses_meta_tensors and self.replicate:
@@ -345,16 +345,16 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         if ctx.uses_meta_tensors:
             return StepGraphReplayWorker(ctx, task, layout, self.framework_for_layout)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
-        from geartrain.distributed.parallel.layout.worker import ParallelWorker
+        from geartrain.strategies.model_parallel.execution.worker import ParallelWorker
 
         return ParallelWorker(ctx, task, layout, self.pp * self.virtual_stages, self.replicate)
 
     def check_task(self, task: Task, num_workers: int) -> None:
-        from geartrain.models.tasks.timing_only import TimingOnlyTask
+        from geartrain.simulator.timing_only.task import TimingOnlyTask
 
         if isinstance(task, TimingOnlyTask):
             return
-        from geartrain.distributed.parallel.layout.model_analysis import validate_layout_before_launch
+        from geartrain.strategies.model_parallel.execution.model_analysis import validate_layout_before_launch
 
         validate_layout_before_launch(task, self.layout(num_workers), self.pp * self.virtual_stages)
 

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from geartrain.distributed import cost_terms
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
-from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages, limit_microbatches
+from geartrain.strategies.model_parallel.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements

@@ -7,10 +7,10 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.step_cost import Cost
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.step_cost import Cost
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Parallel
 from geartrain.strategies.options import PrefetchOptions
 from geartrain.training.core.strategy import Roles

@@ -12,14 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.distributed.servers.asynchronous import (
+from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
+from geartrain.strategies.servers.asynchronous import (
     AsyncServerClient,
     AsyncServerConfig,
     AsyncServerService,
     build_flat_model,
 )
-from geartrain.distributed.servers.asynchronous_strategy import single_server_roles
-from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
+from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
 from geartrain.training.core.strategy_options import AccumulationOptions
 from geartrain.training.strategy_api import (
     Context,

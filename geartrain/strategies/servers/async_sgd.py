@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
 from geartrain.common.errors import StrategyError
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer
-from geartrain.distributed.servers.asynchronous import AsyncServerConfig, ServerOptimizer, StalePolicy
-from geartrain.distributed.servers.asynchronous_cost import async_server_step_cost
-from geartrain.distributed.servers.asynchronous_strategy import AsyncServerStrategy
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.asynchronous_server import async_server_step_cost
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.servers.asynchronous import AsyncServerConfig, ServerOptimizer, StalePolicy
+from geartrain.strategies.servers.asynchronous_strategy import AsyncServerStrategy
 from geartrain.training.core.hyperparameters import sgd_momentum
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count

@@ -39,10 +39,10 @@ from geartrain.common.storage import (
     write_file,
 )
 from geartrain.common.written_files import RECORD_FILE, record_files, remove_written_files, written_files
-from geartrain.perf.trace.incremental_logs import LogSegment, load_log_segment, merge_log_segments
-from geartrain.perf.trace.rank_log import RankLog, RunRecord
-from geartrain.perf.trace.run_files import read_checksummed_json
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.trace.incremental_logs import LogSegment, load_log_segment, merge_log_segments
+from geartrain.training.trace.rank_log import RankLog, RunRecord
+from geartrain.training.trace.run_files import read_checksummed_json
 
 logger = logging.getLogger(__name__)
 

@@ -26,11 +26,11 @@ from geartrain.common.output_files import (
 from geartrain.common.resource_limits import MAX_SEED
 from geartrain.common.storage import is_remote, remove_tree
 from geartrain.common.written_files import ensure_record
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.training.checkpoint.frozen import check_same_base, omitted_checksums
 from geartrain.training.checkpoint.health import is_running_statistic
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CHECKPOINT_LOG_NAME
 from geartrain.training.core.gatherings import Gathering
@@ -64,7 +64,7 @@ def write_final_weights(
     """
     from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter  # slow to import
 
-    with uncharged():
+    with untimed():
         barrier = disks.open_barrier(ctx, CHECKPOINT_LOG_NAME)
         state = worker.averaged_state_dict()
         for name, _ in worker.model.named_parameters():  # no loss has been computed since the last update

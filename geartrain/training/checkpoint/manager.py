@@ -23,9 +23,6 @@ from geartrain.common.errors import ConfigurationError, NonFiniteLossError
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_no_symlinks, lock_folder, make_folder, wrap_write_errors
 from geartrain.common.written_files import start_record
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.trace.incremental_logs import LogSegment, LogSegmenter, dump_log_segment, join_log_segments
-from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.training.checkpoint.files import (
@@ -47,6 +44,7 @@ from geartrain.training.checkpoint.serialization import (
     report_invalid_state,
 )
 from geartrain.training.checkpoint.writer import CheckpointWriter, Snapshot
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CoordinationMessage
 from geartrain.training.core.hyperparameters import collect_applied_changes
@@ -55,6 +53,8 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, set_global_rng_state
+from geartrain.training.trace.incremental_logs import LogSegment, LogSegmenter, dump_log_segment, join_log_segments
+from geartrain.training.trace.rank_log import RankLog
 
 if TYPE_CHECKING:
     from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter
@@ -262,10 +262,10 @@ class CheckpointManager:
         """
         self._worker = worker
         if self._config.rebuilt:
-            with uncharged():
+            with untimed():
                 self._frozen = FrozenParameters(self._config.rebuilt, worker.model_state_dict())
         if self._resumed_from is not None:
-            with uncharged(), report_invalid_state(self._resumed_from.path), self._share_applied_changes():
+            with untimed(), report_invalid_state(self._resumed_from.path), self._share_applied_changes():
                 initial = worker.model_state_dict()
                 state = self._read_worker_state(self._resumed_from, initial)
                 saved = state["worker"]
@@ -380,7 +380,7 @@ class CheckpointManager:
         assert self._worker is not None, "`restore` comes first"
         self.wait()  # so that there is never more than one copy of the state
         self._reserve = None
-        with uncharged():
+        with untimed():
             self._barrier.arrive_and_wait("ready", steps)
             rank_state = state()
             metrics = read_metrics()
@@ -469,7 +469,7 @@ class CheckpointManager:
             # Services are numbered after the workers, whose number may have changed.
             service_index = self._ctx.rank - self._ctx.num_workers
             position = self._resumed_from.num_workers + service_index
-            with uncharged(), report_invalid_state(self._resumed_from.path), self._share_applied_changes():
+            with untimed(), report_invalid_state(self._resumed_from.path), self._share_applied_changes():
                 state = read_state(self._resumed_from.state_folder(position))
                 service.load_state_dict(state["service"])
                 _set_rng_state(self._ctx, state["random"])
@@ -479,7 +479,7 @@ class CheckpointManager:
 
     def _service_save_loop(self, service: Service) -> None:
         steps = self.first_step
-        with uncharged():
+        with untimed():
             while True:
                 steps = self._barrier.wait_for_workers("ready", after=steps)
                 state = service.state_dict()

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 from geartrain.common.output_files import check_claim, claim_folder, wrap_write_errors
 from geartrain.common.storage import is_remote, remove_tree, write_file
 from geartrain.common.written_files import record_files
-from geartrain.perf.trace.run_files import checksummed_json
 from geartrain.training.checkpoint.barrier import CheckpointAbandoned
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.training.checkpoint.files import (
@@ -40,6 +39,7 @@ from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.checkpoint.serialization import STATE_FILE, TENSOR_FILE, write_state
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CHECKPOINT_WRITE_LOG_NAME
+from geartrain.training.trace.run_files import checksummed_json
 
 if TYPE_CHECKING:
     from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter

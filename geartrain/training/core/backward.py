@@ -13,14 +13,14 @@ from torch.optim import Optimizer
 
 from geartrain.common.torch_compat import has_step_hooks, run_backward
 from geartrain.common.torch_compat.autograd_dispatch import has_unmodified_step
-from geartrain.perf.capture.compute_accounting import (
+from geartrain.simulator.compute.host_work import host_optimizer_step_cost
+from geartrain.training.core.compute_accounting import (
     add_simulated_op_time,
     is_op_timing_active,
     run_traced_backward,
     run_with_cached_costs,
-    uncharged,
+    untimed,
 )
-from geartrain.perf.compute.host_work import host_optimizer_step_cost
 
 _REPEATABLE_OPTIMIZERS = frozenset(
     {optim.Adadelta, optim.Adagrad, optim.Adam, optim.Adamax, optim.AdamW, optim.NAdam, optim.RMSprop, optim.SGD}
@@ -80,7 +80,7 @@ def step_in_place(optimizer: Optimizer) -> None:
         return
     originals = {p: p.data for p in optimizer_parameters(optimizer) if _has_local_memory(p)}
     optimizer.step()
-    with uncharged(), torch.no_grad():
+    with untimed(), torch.no_grad():
         for parameter, original in originals.items():
             was_reassigned = parameter.data_ptr() != original.data_ptr()
             # State must not alias memory that is about to be overwritten.
@@ -114,7 +114,7 @@ def match_parameter_strides(optimizer: Optimizer) -> None:
 def _with_strides_of(parameter: Tensor, value: Any) -> Any:
     if not _has_local_memory(value) or value.shape != parameter.shape or value.stride() == parameter.stride():
         return value
-    with uncharged():  # the cached cost of a step does not depend on strides
+    with untimed():  # the cached cost of a step does not depend on strides
         return torch.empty_like(parameter, dtype=value.dtype, device=value.device).copy_(value)
 
 
@@ -124,7 +124,7 @@ def _has_local_memory(value: Any) -> TypeGuard[Tensor]:
 
 def step_optimizer_on_host(optimizer: Optimizer) -> None:
     """Step an optimizer whose parameters are in host memory, counting it as CPU time in a simulation."""
-    with uncharged():
+    with untimed():
         step_optimizer(optimizer)
     updated = [parameter for parameter in optimizer_parameters(optimizer) if parameter.grad is not None]
     param_bytes = sum(parameter.nbytes for parameter in updated)

@@ -27,15 +27,15 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.errors import RunError
-from geartrain.perf.capture.compute_accounting import (
+from geartrain.simulator.capture.forward_trace import repeatable_hook
+from geartrain.simulator.capture.meta_ops import copy_or_simulate_copy
+from geartrain.training.core.bucket_plan import assign_buckets
+from geartrain.training.core.compute_accounting import (
     call_outside_cached_costs,
     is_op_timing_active,
     run_with_cached_costs,
-    uncharged,
+    untimed,
 )
-from geartrain.perf.capture.forward_trace import repeatable_hook
-from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
-from geartrain.perf.gradient_buckets import assign_buckets
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ def is_gradient_unused(gradient: Tensor) -> bool:
     """Return whether a reduced gradient is all negative zeros, which marks a parameter that no rank used."""
     if gradient.is_meta or gradient.is_complex() or gradient.is_sparse:
         return False
-    with uncharged():
+    with untimed():
         return bool((gradient.signbit() & (gradient == 0)).all())
 
 

@@ -17,8 +17,8 @@ from typing import Any, ClassVar, Generic, Literal, TypeVar
 import torch
 import torch.distributed as dist
 
-from geartrain.perf.trace.incremental_logs import LogSegment, LogSegmenter
-from geartrain.perf.trace.rank_log import RankLog
+from geartrain.training.trace.incremental_logs import LogSegment, LogSegmenter
+from geartrain.training.trace.rank_log import RankLog
 
 _T = TypeVar("_T")
 

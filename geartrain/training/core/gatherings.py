@@ -43,7 +43,7 @@ class Gathering:
         self.missing = missing
 
     @cached_property
-    def dissenters(self) -> list[int]:
+    def mismatched_ranks(self) -> list[int]:
         """The ranks of a complete gathering whose value differs from that of the lowest rank."""
         first = next(iter(self.values.values()))
         return [rank for rank, value in self.values.items() if value != first]

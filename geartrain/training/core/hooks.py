@@ -27,7 +27,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.perf.capture.forward_trace import repeatable_hook
+from geartrain.simulator.capture.forward_trace import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.exchange_timer import ExchangeTimer, GivesHint
@@ -100,7 +100,7 @@ class StepHooks(Stateful):
         consumes_gradients: Whether a backward pass moves gradients into the strategy, where the loop can neither
             add to them nor clear them.
         pace: If set, it decides which steps this worker sits out for lack of time. The strategy must then declare
-            `can_sit_out` and `dynamic_batch_size`.
+            `can_skip_steps` and `dynamic_batch_size`.
     """
 
     owns_step: bool = False
@@ -182,12 +182,12 @@ class StepHooks(Stateful):
         """Called after the optimizer step."""
         return
 
-    def sit_out(self, optimizer_step: Callable[[], Any]) -> None:
-        """Called instead of all the above in a step without a batch; see `Strategy.can_sit_out`.
+    def skip_step(self, optimizer_step: Callable[[], Any]) -> None:
+        """Called instead of all the above in a step without a batch; see `Strategy.can_skip_steps`.
 
         Run the step's rounds of `Context.membership` all the same. `optimizer_step()` applies `.grad`.
         """
-        raise NotImplementedError(f"{type(self).__name__} must define sit_out, since its strategy has can_sit_out")
+        raise NotImplementedError(f"{type(self).__name__} must define skip_step, since its strategy has can_skip_steps")
 
     def step_metrics(self) -> Mapping[str, float]:
         """Return numbers or scalar tensors to log for the step that just ended. Reports show their mean over workers.

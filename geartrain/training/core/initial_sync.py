@@ -16,11 +16,11 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.introspection import holds_no_data
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
+from geartrain.training.core.bucket_plan import assign_buckets
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.gatherings import WorkerGatherings
 from geartrain.training.core.hooks import TrainingLoop
@@ -141,7 +141,7 @@ def _digest(values: Sequence[object]) -> str:
 def _checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return 60 bits of each tensor's checksum. Tensors without data, as in a simulation of shapes, count as equal."""
     checksums = []
-    with uncharged():
+    with untimed():
         for tensor in tensors:
             if tensor.layout is not torch.strided:
                 tensor = tensor.values() if tensor.layout is not torch.sparse_coo else tensor.coalesce().values()
@@ -153,9 +153,9 @@ def _checksums(tensors: Sequence[Tensor]) -> list[int]:
 def check_same_digest(digest: str, ctx: Context) -> None:
     """Raise `StrategyError` unless all workers pass the same hash of their initial weights. Call on all workers."""
     gathering = WorkerGatherings(ctx, "initial weights").gather(digest)
-    if gathering.dissenters:
+    if gathering.mismatched_ranks:
         first = min(gathering.values)
-        mismatched = map(str, gathering.dissenters)
+        mismatched = map(str, gathering.mismatched_ranks)
         raise StrategyError(
             f"worker(s) {', '.join(mismatched)} start from different weights than worker {first}, "
             "so their models cannot be averaged.\n"

@@ -15,8 +15,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.backward import optimizer_parameters, step_optimizer
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.hyperparameters import (
     CONFIGURATION_KEY,
     SCHEDULED_OPTIONS,
@@ -202,7 +202,7 @@ class OptimizerStep:
             factor = (self._task.max_grad_norm / (self.last_grad_norm + _CLIP_EPSILON)).clamp(max=1.0)
             scale_tensors_in_place(_local_gradients(self.parameters), factor)
         elif self.measures_grad_norm and self._holds_whole_dense_gradient():
-            with uncharged():  # watching a simulated run must not change its times
+            with untimed():  # watching a simulated run must not change its times
                 self.last_grad_norm = self.grad_norm()
 
     def _holds_whole_dense_gradient(self) -> bool:

@@ -22,13 +22,13 @@ from torch import nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.data_attribute import set_data
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.after_step import (
     ChangedAttributes,
     NoParameterUse,
     ShardedOperators,
     missing_parameters_error,
 )
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CoordinationMessage, LogSummary
 from geartrain.training.core.gatherings import WorkerGatherings
@@ -134,11 +134,11 @@ class ParameterGuard:
             self._compare_replicas(f"step {step}", names[turn::num_turns])
         return result
 
-    def sit_out(self, step: int) -> StepResult:
-        """Pass a step without a batch; see `StepHooks.sit_out`."""
-        assert isinstance(self._worker, HookedWorker), "the strategy has can_sit_out"
+    def skip_step(self, step: int) -> StepResult:
+        """Pass a step without a batch; see `StepHooks.skip_step`."""
+        assert isinstance(self._worker, HookedWorker), "the strategy has can_skip_steps"
         self._step = step
-        if self._worker.sit_out():
+        if self._worker.skip_step():
             self._run_after_step()
         return StepResult(None, 0)
 
@@ -286,7 +286,7 @@ class ParameterGuard:
         if self._ctx.num_workers > 1:
             self._unfreezing = self._unfreezing or _UnfreezingAgreement(self._ctx)
             self._unfreezing.wait_for_all(self._step, list(unfrozen))
-        with uncharged():
+        with untimed():
             self._worker.start_training(list(unfrozen.values()))
         self._untrained.difference_update(unfrozen)
 
@@ -320,7 +320,7 @@ class ParameterGuard:
             tensor = parameter.tensor
             if (tensor.shape, tensor.dtype) != (parameter.memory.shape, parameter.memory.dtype):
                 self._reject_write(place, f"the shape or dtype of {name}", "do that when the model is built")
-            with uncharged():
+            with untimed():
                 set_data(tensor, parameter.memory.copy_(tensor.detach()))
         if name in self._written_in_step and not self.notes:
             self.notes.append(
@@ -366,7 +366,7 @@ class ParameterGuard:
 def _compute_checksums(parameters: Iterable[tuple[str, nn.Parameter]]) -> _Checksums:
     """Return the checksums of the plain, dense parameters. Shards differ between workers by design."""
     checksums = {}
-    with uncharged():
+    with untimed():
         for name, parameter in parameters:
             if type(parameter) is not nn.Parameter or parameter.layout is not torch.strided or parameter.is_meta:
                 continue
@@ -396,7 +396,7 @@ class _UnfreezingAgreement:
     def wait_for_all(self, step: int, names: list[str]) -> None:
         """Block until every worker has unfrozen something. Raises `StrategyError` unless it is the same."""
         gathering = self._gatherings.gather([step, names])
-        if not gathering.dissenters:
+        if not gathering.mismatched_ranks:
             return
         other = next(rank for rank, value in gathering.values.items() if value != [step, names])
         other_step, other_names = gathering.values[other]

@@ -31,7 +31,7 @@ from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import tree_map
 from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.units import format_time
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import MEMBERSHIP_LOG_NAME, CoordinationMessage
 from geartrain.training.core.membership import Members, Membership, SharedState
@@ -270,7 +270,7 @@ class Roster(Membership):
             return
         states = [state.shared_state_dict() for state in self.states]
         tensors = [leaf.detach().to(ctx.device).contiguous() for leaf in tree_leaves(states) if _is_sent(leaf)]
-        with uncharged():
+        with untimed():
             outline = tree_map(_outline_tensor, states)
         works = []
         for rank in targets:

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option, Placeholder
-from geartrain.perf.cluster.placement import Placement, ServicePlacement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.framework_profiles import FrameworkSpec, parse_framework
-from geartrain.perf.layout import ActivationCheckpoint
-from geartrain.perf.step_cost import Cost
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec, parse_framework
+from geartrain.simulator.step_cost import Cost
+from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy_format import format_strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, load_user_parts, validate_options
+from geartrain.training.layout import ActivationCheckpoint
 from geartrain.training.task.kind import TaskKind
 
 if TYPE_CHECKING:
@@ -181,7 +181,7 @@ class Strategy(ABC):
         on_lost_worker: Behavior when a worker's process or node fails. "restarts": all restart from the last
             checkpoint. "survives": the same, except that simulated workers continue. "ends": the run ends, because
             its state cannot be saved.
-        participation: The fraction of the clients that are drawn for each period. Needs `can_sit_out`.
+        participation: The fraction of the clients that are drawn for each period. Needs `can_skip_steps`.
         local_epochs: Passes over its data after which a client sits out the rest of a period, or None. Likewise.
         num_microbatches: Forward passes per step on each worker. None if `resolve_options` has yet to choose.
         microbatch_size: Samples per forward pass, or None if they follow from `num_microbatches`.
@@ -280,8 +280,8 @@ class Strategy(ABC):
         return True
 
     @property
-    def can_sit_out(self) -> bool:
-        """Whether the hooks use `Context.membership` and define `sit_out`, so that workers need not train."""
+    def can_skip_steps(self) -> bool:
+        """Whether the hooks use `Context.membership` and define `skip_step`, so that workers need not train."""
         return False
 
     def check_separate_rounds(self, reason: str) -> None:
@@ -490,7 +490,7 @@ def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
 def check_supports_sharded_replicas(strategy: Strategy) -> None:
     """Raise `StrategyError` unless `strategy` can synchronize the replicas of a sharded model."""
     requirements = strategy.requirements
-    if requirements.dynamic_batch_size and strategy.can_sit_out:
+    if requirements.dynamic_batch_size and strategy.can_skip_steps:
         raise StrategyError(
             f"{strategy} lets each worker skip steps by its own clock, but the shards of a replica must take the same "
             "ones.\n  leave out period_seconds, and give a slow replica a smaller batch"

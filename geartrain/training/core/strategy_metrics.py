@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.trace.rank_log import is_reserved_step_value
+from geartrain.training.trace.rank_log import is_reserved_step_value
 
 
 def checked_metrics(values: Mapping[str, Any]) -> dict[str, Any]:

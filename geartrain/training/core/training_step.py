@@ -136,7 +136,7 @@ class HookedWorker(Worker):
         values.update(hooks.step_metrics())
         return StepResult(loss, batch.num_samples, items=items, values=values, deferred_loss=deferred_loss)
 
-    def sit_out(self) -> bool:
+    def skip_step(self) -> bool:
         """Pass a step without a batch. Return whether the weights were updated, with the gradients of others."""
         optimizer = self._optimizer
         has_updated = False
@@ -150,7 +150,7 @@ class HookedWorker(Worker):
             optimizer.update()
 
         optimizer.zero_grad()
-        self.step_hooks.sit_out(clip_and_update)
+        self.step_hooks.skip_step(clip_and_update)
         optimizer.advance_lr_schedule()
         return has_updated
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.clients import ClientData, clients_of
 from geartrain.training.task.data_source import DataSource
@@ -97,7 +97,7 @@ class ClientBatches(ShardedBatches):
 
     def _find_share(self) -> float:
         """Return the client's share of the cohort's samples. This loads the datasets that are not known yet."""
-        with uncharged():
+        with untimed():
             total = self.clients.total_size(tuple(self._cohort))
             return self.clients.size(self.client) / total
 
@@ -153,7 +153,7 @@ class _ClientReader(BatchReader):
 
     @contextmanager
     def isolated_rng(self, stream: int, position: str) -> Iterator[None]:
-        with uncharged():
+        with untimed():
             if self._load_data().source.is_plain_tensors:
                 yield
             else:

@@ -17,7 +17,7 @@ from geartrain.common.errors import RunError
 from geartrain.common.metric_names import TRAINING_SET_LOSS
 from geartrain.common.progress import note_progress
 from geartrain.common.torch_compat.rank_view import GroupView
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.clients import ClientData
 from geartrain.training.task.definition import (
@@ -144,7 +144,7 @@ def batch_dependence(task: Task, model: nn.Module) -> dict[str, bool | None]:
 @contextmanager
 def isolated_evaluation(model: nn.Module) -> Iterator[None]:
     """Put `model` in eval mode, with no effect on gradients, buffers, random state or simulated compute time."""
-    with uncharged(), torch.no_grad(), fork_rng(0), _eval_mode(model):
+    with untimed(), torch.no_grad(), fork_rng(0), _eval_mode(model):
         yield
 
 

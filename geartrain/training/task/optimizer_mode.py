@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 
 
 def has_eval_mode(optimizer: object) -> bool:
@@ -35,7 +35,7 @@ def eval_mode_weights(optimizer: Any) -> dict[Tensor, Tensor]:
         for parameter in group["params"]:
             if parameter.requires_grad or optimizer.state.get(parameter):
                 originals[parameter] = parameter.data
-    with uncharged():
+    with untimed():
         try:
             for parameter, original in originals.items():
                 parameter.data = original.clone()

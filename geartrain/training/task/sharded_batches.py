@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, Dataset
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import hide_loader_worker_info
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.batch_split import shard_range
+from geartrain.training.batch_split import shard_range
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed
@@ -136,7 +136,7 @@ class ShardedBatches(Batches):
             self._add_notes(self._reader.notes)
         elif self._first_read is None:
             # Extra reads for the fingerprint would advance a generator that the dataset owns, and change the run.
-            with uncharged():
+            with untimed():
                 self._first_read = {**read, "checksums": fingerprint([data])}
         return Batch(data, num_samples, num_samples / self._batch, self.source.split_batch)
 
@@ -158,7 +158,7 @@ class ShardedBatches(Batches):
                 data = self._reader[read["batch"], positions]
             else:
                 data = self._load_local_samples(read["rank"], read["workers"], positions)
-            with uncharged():
+            with untimed():
                 return fingerprint([data])
 
         if has_changed(read["checksums"], reread(), reread):
@@ -278,7 +278,7 @@ class BatchReader(CloudpickleMixin, Dataset[Any]):
     def isolated_rng(self, stream: int, position: str) -> Iterator[None]:
         """Run the user's data loading code with separately seeded RNGs, and exclude it from simulated compute time."""
         runs_user_code = not self._source.is_plain_tensors or self._source.split_batch
-        with uncharged():
+        with untimed():
             if runs_user_code:
                 with fork_rng(derive_seed(self._seed, stream, position)):
                     yield

@@ -18,8 +18,8 @@ from geartrain.common.progress import note_progress
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView, stream_skips_or_takes, stream_world_size
 from geartrain.common.typed_json import dump_tagged_json
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.batch_split import shard_range
+from geartrain.training.batch_split import shard_range
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed
 from geartrain.training.task.rng import fork_rng, get_global_rng_state, seed_rng, set_global_rng_state
@@ -139,7 +139,7 @@ def _depends_on_rank(source: DataSource, view: RankView) -> bool:
 def _sample_fingerprints(source: DataSource, view: RankView) -> Iterator[list[int]]:
     stream = None
     for index in itertools.count():
-        with uncharged(), fork_rng(index), view.applied():
+        with untimed(), fork_rng(index), view.applied():
             if stream is None:
                 stream = _Epoch(source.copy_dataset(), 0)
             samples = list(itertools.islice(stream, 1))
@@ -273,14 +273,14 @@ class StreamShard:
     def _advance_and_record(self) -> None:
         state = None
         if self._stream is not None:
-            with uncharged(), self._view.applied():
+            with untimed(), self._view.applied():
                 state = self._stream.state_dict()
         self.position = StreamPosition(self._index + 1, self.epoch, state, self._rng_state)
         self._advance()
         self.position = replace(self.position, checksums=self._checksums())
 
     def _checksums(self) -> list[int]:
-        with uncharged():
+        with untimed():
             return fingerprint(self._samples)
 
     def _restore(self, position: StreamPosition) -> None:
@@ -319,7 +319,7 @@ class StreamShard:
             self.notes.append(CHANGED_DATA_NOTE)
 
     def _open(self) -> None:
-        with uncharged(), self._view.applied():
+        with untimed(), self._view.applied():
             self._dataset = self._source.copy_dataset()  # it may have state, and simulated ranks share the original
             if self._split.by_files:
                 self._dataset = _select_files(self._dataset, self._shard, self._split.num_shards)
@@ -335,14 +335,14 @@ class StreamShard:
         self.epoch = position.epoch
         self._index = position.index - 1
         if position.dataset_state is not None:
-            with uncharged(), fork_rng(0), self._view.applied():
+            with untimed(), fork_rng(0), self._view.applied():
                 self._stream = _Epoch(self._dataset, position.epoch, position.dataset_state)
         self._advance()
         return self._checksums()
 
     def _advance(self) -> None:
         self._index += 1
-        with uncharged(), self._shard_rng(), self._view.applied():
+        with untimed(), self._shard_rng(), self._view.applied():
             if self._split.num_shards == 1:
                 self._samples = self._read_within_epoch(len(self.batch_range))
             else:

@@ -111,7 +111,7 @@ class HookDispatcher:
             host.get_scaler = lambda: self._scaler if step_hooks.sums_gradients else None
         optimizer = self._loop.optimizer
         if step_hooks.pace is not None:
-            self.skipper = StepSkipper(step_hooks.pace, self.attached_strategy, optimizer, self._sit_out)
+            self.skipper = StepSkipper(step_hooks.pace, self.attached_strategy, optimizer, self._skip_step)
         owned_objects: list[object] = [optimizer, user_optimizer, *self._parameters]
         if self._marks_steps:
             owned_objects.append(self._ctx)
@@ -321,8 +321,8 @@ class HookDispatcher:
         self._step += 1
         self._mark_step("begin")
 
-    def _sit_out(self) -> None:
-        self.step_hooks.sit_out(lambda: None)
+    def _skip_step(self) -> None:
+        self.step_hooks.skip_step(lambda: None)
         self.loaded_weights.after_step()  # a delayed result may have been merged
         self.attached_strategy.end_step()
         self._mark_next_step()

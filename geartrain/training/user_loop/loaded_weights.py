@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.hooks import StepHooks
 from geartrain.training.core.local_shards import local_tensor
 
@@ -48,7 +48,7 @@ class LoadedWeights:
         # Asked each time, because the hooks may have chosen a strategy meanwhile.
         self._is_enabled = self._step_hooks.needs_load_hook and not self._parameters[0].is_meta
         if self._is_enabled:
-            with uncharged():
+            with untimed():
                 current = self._sample()
                 if not self.has_loaded_state and self._is_load(current):
                     self._step_hooks.on_weights_loaded()
@@ -58,7 +58,7 @@ class LoadedWeights:
     def after_step(self) -> None:
         """Remember the weights as the step has left them."""
         if self._is_enabled:
-            with uncharged():
+            with untimed():
                 self._after_step = self._sample()
 
     def _is_load(self, current: Tensor) -> bool:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat import num_collectives_started
-from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
 
@@ -67,7 +67,7 @@ class ManualGradSyncDetector:
     def _gradient_checksum(self) -> Tensor:
         """Return the sum of all gradients and the sum of their norms, as a tensor of shape `(2,)`."""
         total = torch.zeros(2, dtype=torch.float64)
-        with uncharged(), torch.no_grad():
+        with untimed(), torch.no_grad():
             for parameter in self._parameters:
                 if parameter.grad is None:
                     continue

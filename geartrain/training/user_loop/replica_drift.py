@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.backward import optimizer_parameters
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
 
@@ -24,7 +24,7 @@ def warn_if_replicas_differ(optimizer: Optimizer, ctx: Context) -> None:
     if ctx.num_workers == 1 or ctx.uses_meta_tensors:
         return
     local = torch.zeros(2, dtype=torch.float32, device=ctx.device)
-    with uncharged(), torch.no_grad():
+    with untimed(), torch.no_grad():
         for parameter in optimizer_parameters(optimizer):
             if parameter.requires_grad:
                 dtype = torch.promote_types(parameter.dtype, torch.float32)

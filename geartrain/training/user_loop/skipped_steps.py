@@ -17,14 +17,14 @@ class StepSkipper:
 
     Args:
         job: What the loop counts its steps with.
-        sit_out: Passes over one step.
+        skip_step: Passes over one step.
     """
 
-    def __init__(self, pace: Pace, job: AttachedStrategy, optimizer: Optimizer, sit_out: Callable[[], None]) -> None:
+    def __init__(self, pace: Pace, job: AttachedStrategy, optimizer: Optimizer, skip_step: Callable[[], None]) -> None:
         self._pace = pace
         self._job = job
         self._optimizer = optimizer
-        self._sit_out = sit_out
+        self._skip_step = skip_step
         self._has_stepped = False
 
     def before_step(self) -> None:
@@ -51,10 +51,10 @@ class StepSkipper:
         """Skip to the next step that this worker takes."""
         self._pace.end_step()
         while not self._pace.begin_step():
-            self._sit_out()
+            self._skip_step()
             self._job.num_skipped += 1
 
     def finish(self) -> None:
         """Skip as far as any worker can have, so that all have their last round after the same step."""
         while not self._pace.is_step_required:
-            self._sit_out()
+            self._skip_step()

@@ -9,7 +9,7 @@ import geartrain as gt
 from benchmarks.accuracy.run_tables.__main__ import main
 from benchmarks.accuracy.run_tables.predictions import RowPrediction, predict_row
 from benchmarks.accuracy.run_tables.scores import accuracy_by_data_source, rows_with_reliable_measurements
-from geartrain.perf.cluster import typical_cluster
+from geartrain.simulator.cluster import typical_cluster
 
 ROW = {
     "id": "a",

@@ -2,9 +2,9 @@
 
 import pytest
 import torch
+from geartrain.user_scripts.fused_kernel_cost import fused_kernel_cost
 
 from geartrain.common.torch_compat.compiler import KernelParameter, parse_kernel_parameters
-from geartrain.user_scripts.fused_kernel_cost import fused_kernel_cost
 
 # Kernels as Inductor generates them, without the surrounding code.
 EMBEDDING_KERNEL = """

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from geartrain.user_scripts.ranks.run import simulate_script
 from torch import nn
 from torch._C import _distributed_c10d as core
 from torch.distributed import _functional_collectives as functional
@@ -29,11 +30,10 @@ from geartrain.common.torch_compat import (
     reduce_op_name,
 )
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups, wrap_new_groups
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.engines.simulated.torch_version import check_torch_version
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.torch_version import check_torch_version
 from geartrain.training.core.context import Context
-from geartrain.user_scripts.ranks.run import simulate_script
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = load_cluster("ethernet-10g")

@@ -1,7 +1,7 @@
 import pickle
 import sys
 
-from geartrain.models.tasks.registry import get_task
+from geartrain.tasks.registry import get_task
 
 
 def test_task_file_imports_its_neighbors_also_in_another_process(tmp_path, monkeypatch):

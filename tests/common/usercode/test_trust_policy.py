@@ -9,8 +9,8 @@ from geartrain.common.usercode.trust_policy import (
     treat_code_as_untrusted,
     trust_command_line_scripts,
 )
-from geartrain.models.tasks.registry import get_task
 from geartrain.strategies import parse
+from geartrain.tasks.registry import get_task
 
 MINE = """
 from pathlib import Path

@@ -8,19 +8,19 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.abs_sgd.method import ABSSGD
-from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, ConstantCompute
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.prediction.run_spec import RunSpec
-from geartrain.prediction.simulated import run_on_meta_tensors
+from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ConstantCompute
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.simulated import run_on_meta_tensors
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.tasks.digits import Digits
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import train
 from tests.conformance.tasks import InfiniteLossTask, IntegerGradTask
@@ -274,7 +274,7 @@ def test_workers_agree_with_unused_frozen_and_tied_parameters():
 @pytest.mark.extended
 @pytest.mark.multi
 def test_loss_decreases_on_real_processes():
-    from geartrain.engines.real.engine import RealEngine
+    from geartrain.runtime.real.engine import RealEngine
 
     strategy = ABSSGD(microbatch_size=8, max_microbatches=4, lr_scale=1.0)  # the default hardly moves in 60 steps
     training = Trainer(strategy=strategy, task=Digits(), steps=60, batch=64)

@@ -2,15 +2,15 @@
 
 import pytest
 
-from geartrain.engines.emulated.engine import EmulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster import LinkSpec, Star
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.compute.models import Roofline
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.simulator.cluster import LinkSpec, Star
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.emulated.engine import EmulatedEngine
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
-from tests.engines.emulated.support import cluster
+from tests.simulator.emulated.support import cluster
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 

@@ -10,19 +10,19 @@ import pytest
 import torch
 from torch import nn
 
+from geartrain.comm.averaging import gossip_graphs
+from geartrain.comm.averaging.mixing import Mixing
 from geartrain.common.errors import NonFiniteLossError, RankFailed, StrategyError
-from geartrain.distributed.averaging import gossip_graphs
-from geartrain.distributed.averaging.mixing import Mixing
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.ad_psgd_spectral.method import ADPSGD, exchange_time
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides, Straggler
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import ConstantCompute
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides, Straggler
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import ConstantCompute
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.decentralized.dpsgd import DPSGD, MixingSchedule
+from geartrain.tasks.digits import Digits
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer

@@ -8,18 +8,18 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from geartrain.attach import attach, attached
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
 from geartrain.papers.adascale.method import AdaScale, GainEstimator
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from geartrain.training.checkpoint.files import latest_checkpoint
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
-from geartrain.training.user_loop.attach import attach, attached
 from tests.conformance.harness import plain_loop, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 
@@ -288,7 +288,7 @@ def test_unusual_parameters_train_and_nonfinite_loss_raises():
 
 @pytest.mark.multi
 def test_real_run_matches_simulation():
-    from geartrain.engines.real.engine import RealEngine
+    from geartrain.runtime.real.engine import RealEngine
 
     strategy = AdaScale(exchange="ring", bucket_size=64)
     real, simulated = (train(engine, strategy, IntegerGradTask(), 3)[0]["weights"] for engine in (RealEngine(), ENGINE))

@@ -13,12 +13,12 @@ from torch.nn import functional as F
 import geartrain as gt
 from examples.dynamic_models import graphs, sequences, trees
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.ampnet.call_graph import trace_submodule_calls
 from geartrain.papers.ampnet.executor import DataflowExecutor
 from geartrain.papers.ampnet.messages import MessageKind
 from geartrain.papers.ampnet.placement import SubmodulePlacement
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine

@@ -8,15 +8,15 @@ import torch
 from scipy import stats
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.servers import asynchronous
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
 from geartrain.papers.apam.method import APAM, AMSGradUpdateRule
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import uniform_workload
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.strategies.servers import asynchronous
+from geartrain.tasks.digits import Digits
 from geartrain.training.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.tasks import CurveFitTask

@@ -7,15 +7,15 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.apam.method import APAM, AMSGradUpdateRule
 from geartrain.papers.shared.cpu_clusters import xeon_machines
 from geartrain.papers.shared.fingerprint import strategy_fingerprint
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import uniform_workload
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, Roofline
-from geartrain.prediction.analytical import predict
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.cases import real_engine

@@ -4,14 +4,14 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.distributed.cost_terms import set_node_speeds
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster import Overrides
-from geartrain.perf.cluster.batch_split import split_proportionally
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.cluster import Overrides
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
+from geartrain.training.batch_split import split_proportionally
 from tests.strategies.non_iid import train
 from tests.strategies.quadratic import Quadratic, history, plain_trajectory
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, wait_times, workload

@@ -6,9 +6,9 @@ from torch import nn
 
 import geartrain
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.placement import Placement
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import StepRunner, run, train

@@ -9,33 +9,33 @@ import pytest
 import torch
 
 import geartrain
+from geartrain.comm.codecs import bit_packing
+from geartrain.comm.codecs.base import BucketSpec, CodecState, Payload, unpack_bytes
+from geartrain.comm.codecs.dense import Cast
+from geartrain.comm.codecs.error_feedback import ErrorFeedback
+from geartrain.comm.codecs.qsgd import QSGDCodec
+from geartrain.comm.codecs.random_k import RandomK
+from geartrain.comm.codecs.sign import ScaledSign, Sign
+from geartrain.comm.codecs.terngrad import SharedTernGradCodec, TernGradCodec
+from geartrain.comm.codecs.top_k import TopKCodec
+from geartrain.comm.exchange.all_gather import AllGather
+from geartrain.comm.exchange.all_reduce import AllReduce
+from geartrain.comm.exchange.gtop_k import GTopKTree
+from geartrain.comm.exchange.parts import CODECS, ExchangeParts
+from geartrain.comm.exchange.reducer import Reducer
 from geartrain.common.errors import IncompatibleComponents, StrategyError
-from geartrain.distributed.compression import bit_packing
-from geartrain.distributed.compression.base import BucketSpec, CodecState, Payload, unpack_bytes
-from geartrain.distributed.compression.dense import Cast
-from geartrain.distributed.compression.error_feedback import ErrorFeedback
-from geartrain.distributed.compression.qsgd import QSGDCodec
-from geartrain.distributed.compression.random_k import RandomK
-from geartrain.distributed.compression.sign import ScaledSign, Sign
-from geartrain.distributed.compression.terngrad import SharedTernGradCodec, TernGradCodec
-from geartrain.distributed.compression.top_k import TopKCodec
-from geartrain.distributed.exchange.all_gather import AllGather
-from geartrain.distributed.exchange.all_reduce import AllReduce
-from geartrain.distributed.exchange.gtop_k import GTopKTree
-from geartrain.distributed.exchange.parts import CODECS, ExchangeParts
-from geartrain.distributed.exchange.reducer import Reducer
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.comm_survey.mg_wfbp.tensor_fusion import fuse_tensors
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.perf.trace.step_times import mean_step_statistics
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.prediction.simulated import simulate
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.prediction.simulated import simulate
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.compressed.powersgd import PowerSGD
+from geartrain.tasks.digits import Digits
+from geartrain.training.trace.step_times import mean_step_statistics
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, run, train

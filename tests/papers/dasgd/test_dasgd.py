@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from tests.strategies.non_iid import train
 from tests.strategies.quadratic import Quadratic, history, plain_trajectory
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload

@@ -5,12 +5,12 @@ import torch
 
 import geartrain
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
 from geartrain.papers.daso.schedule import LossAdaptiveSyncSchedule
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import StepRunner, predicted_traffic, run, sent_per_step
 from tests.conformance.tasks import CurveFitTask

@@ -8,18 +8,18 @@ import pytest
 import torch
 from torch import nn
 
+from geartrain.comm.collectives.p2p import as_subgroup
+from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place, ring_all_reduce
 from geartrain.common.errors import NonFiniteLossError, RunError, StrategyError
-from geartrain.distributed.collectives.p2p import as_subgroup
-from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place, ring_all_reduce
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.models.workloads import get_workload
 from geartrain.papers.dear.cost import DeARBucketTimes, estimate_step_time
 from geartrain.papers.dear.method import DeAR
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import geartrain
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.cases import real_engine
 from tests.papers.dear.test_dear import equal

@@ -9,7 +9,7 @@ import pytest
 from geartrain.common.errors import ConfigurationError
 from geartrain.papers.dear.tuner import BayesianTuner
 from geartrain.papers.shared.hkbu_cluster import MODELS, Network, hkbu_job
-from geartrain.prediction.analytical import predict
+from geartrain.simulator.prediction.analytical import predict
 
 MEGABYTE = 1e6
 

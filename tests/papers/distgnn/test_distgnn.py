@@ -9,13 +9,13 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.distgnn.partition import partition_graph
 from geartrain.papers.distgnn.reducers import DelayedCrossPartitionReducer
 from geartrain.papers.shared.graph.data import build_node_graph
 from geartrain.papers.shared.graph.networks import import_graph_library
-from geartrain.perf.cluster import load_cluster
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step

@@ -9,7 +9,7 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.papers.dl_systems_survey.multi_model_offload.scheduler import LongestRemainingTimeScheduler
-from tests.distributed.parallel.layout import test_offloading as offloading
+from tests.strategies.model_parallel.execution import test_offloading as offloading
 
 SIMULATED = {"engine": "simulated", "cluster": "dgx-a100"}
 SAMPLES = torch.linspace(-1, 1, 96).view(24, 4)

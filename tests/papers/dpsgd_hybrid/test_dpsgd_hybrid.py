@@ -6,10 +6,10 @@ from itertools import pairwise
 import pytest
 import torch
 
-from geartrain.models.workloads import get_workload
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.prediction.run_spec import RunSpec
-from geartrain.prediction.simulated import run_on_meta_tensors
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.simulated import run_on_meta_tensors
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch
 from tests.conformance.cases import SIMULATED, real_engine

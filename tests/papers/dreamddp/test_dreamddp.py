@@ -7,18 +7,18 @@ import pytest
 import torch
 
 import geartrain
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
 from geartrain.papers.dreamddp.layer_schedule import (
     add_all_reduces_in_idle_time,
     exposed_all_reduce_time,
     search_layer_to_step_assignment,
 )
-from geartrain.perf.cluster.placement import Placement
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.run_spec import RunSpec
-from geartrain.prediction.simulated import simulate
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.simulated import simulate
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, predicted_traffic, run, sent_per_step
 from tests.conformance.tasks import CurveFitTask, SequentialIntegerGradTask

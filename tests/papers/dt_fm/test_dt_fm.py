@@ -7,8 +7,6 @@ import numpy as np
 import pytest
 
 import geartrain as gt
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.papers.dt_fm.genetic_search import (
     evolve_stage_assignment,
     initial_stage_assignments,
@@ -19,8 +17,10 @@ from geartrain.papers.dt_fm.placement_cost import (
     pairwise_latency_and_bandwidth,
     shortest_hamiltonian_path,
 )
-from geartrain.perf.cluster import Placement, load_cluster
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.cluster import Placement, load_cluster
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from tests.conformance.harness import StepRunner, run
 from tests.papers.shared.layout_searches import linked_by, nodes_of, small_llama
 

@@ -6,7 +6,7 @@ from geartrain.papers.dt_fm.genetic_search import evolve_stage_assignment, initi
 from geartrain.papers.dt_fm.method import DTFM
 from geartrain.papers.dt_fm.placement_cost import StagePlacementCost, pairwise_latency_and_bandwidth
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
 from tests.papers.outside import inputs
 from tests.papers.outside.recorded import recorded
 

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError, TaskError, UnknownNameError
-from geartrain.models.tasks.registry import get_task
+from geartrain.tasks.registry import get_task
 from geartrain.training.task.evaluation import evaluate_metrics
 from tests.item_tasks import ID_STRIDE, ClickModel, ItemTower, click_data, click_loss, tiny_item_task
 

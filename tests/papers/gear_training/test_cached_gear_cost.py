@@ -11,18 +11,18 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache
 from geartrain.papers.gear_training.cached_gear.cost import expected_items
 from geartrain.papers.gear_training.experiment import CLUSTER
 from geartrain.papers.gear_training.workload import ItemPopularity
-from geartrain.perf.cluster.placement import Placement
-from geartrain.run.search.candidate import Candidate
-from geartrain.run.search.exact import TimeEstimate
-from geartrain.run.search.shortlist import shortlist
-from geartrain.run.search.space import StepPredictor, list_families
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.strategies import parse
+from geartrain.tasks.registry import get_task
+from geartrain.tuning.search.candidate import Candidate
+from geartrain.tuning.search.exact import TimeEstimate
+from geartrain.tuning.search.shortlist import shortlist
+from geartrain.tuning.search.space import StepPredictor, list_families
 from tests.item_tasks import tiny_item_task
 
 NUM_ITEMS = 60

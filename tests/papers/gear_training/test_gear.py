@@ -9,24 +9,24 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.models.workloads import get_workload
 from geartrain.papers.gear_training.schedule import MultiratePipelineSchedule
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import Roofline
-from geartrain.perf.step_cost import Traffic
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.step_cost import Traffic
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from geartrain.training.task.batch import Batch
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, predicted_traffic, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, SequentialIntegerGradTask
-from tests.distributed.parallel.reference import Recipe, assert_all_close
 from tests.strategies.mlp_task import MLPTask
+from tests.strategies.model_parallel.reference import Recipe, assert_all_close
 
 ENGINE = SimulatedEngine(Roofline(1e-3))
 EXACT = {"rtol": 1e-12, "atol": 1e-13}

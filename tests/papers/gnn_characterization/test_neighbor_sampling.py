@@ -13,7 +13,7 @@ from geartrain.papers.gnn_characterization.sampler import NeighborSampler
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.papers.shared.graph_tasks import simulate_graph_steps
 from geartrain.papers.shared.lab import Lab
-from geartrain.perf.cluster import parse_cluster
+from geartrain.simulator.cluster import parse_cluster
 from tests.graphs import SIMULATED, assert_matches_plain_loop, random_graph, tiny_graph_task
 
 

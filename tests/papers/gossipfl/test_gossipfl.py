@@ -5,15 +5,15 @@ import numpy as np
 import pytest
 import torch
 
-from geartrain.distributed.averaging.gossip_graphs import pairwise_mixing_matrix, squared_consensus_rate
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.comm.averaging.gossip_graphs import pairwise_mixing_matrix, squared_consensus_rate
 from geartrain.papers.gossipfl.peer_selection import (
     PeerSelector,
     high_bandwidth_pairs,
     measure_exchange_times,
 )
-from geartrain.perf.cluster import parse_cluster
-from geartrain.perf.step_cost import Traffic
+from geartrain.simulator.cluster import parse_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.step_cost import Traffic
 from geartrain.strategies import parse
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import StepRunner, run, sent_per_step

@@ -8,7 +8,7 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
 from tests.conformance.harness import CLUSTER, sent_per_step
 from tests.graphs import SIMULATED
 from tests.sparse_tasks import random_sparse_data, simulate_steps, tiny_linear_task, trained_weight

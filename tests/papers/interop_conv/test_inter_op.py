@@ -15,8 +15,6 @@ from torch.utils.checkpoint import checkpoint
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.models.zoo.googlenet import Inception, googlenet
-from geartrain.models.zoo.resnet import Bottleneck, resnet50
 from geartrain.papers.interop_conv.graph_runners import (
     CudaStreamGraphRunner,
     GraphExecution,
@@ -32,6 +30,8 @@ from geartrain.papers.interop_conv.kernel_scheduling import (
 )
 from geartrain.papers.interop_conv.operator_graph import record_operators
 from geartrain.papers.interop_conv.step_capture import record_training_step
+from geartrain.tasks.models.googlenet import Inception, googlenet
+from geartrain.tasks.models.resnet import Bottleneck, resnet50
 
 THREAD_CONTEXT = SimpleNamespace(
     queue=SimpleQueue, spawn=lambda run, _, daemon: Thread(target=run, daemon=daemon).start()

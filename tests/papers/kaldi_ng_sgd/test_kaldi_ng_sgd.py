@@ -9,10 +9,10 @@ from torch import nn
 
 import geartrain
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.kaldi_ng_sgd.natural_gradient import NaturalGradient, OnlineFisherEstimate
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task

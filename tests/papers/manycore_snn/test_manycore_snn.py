@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.manycore_snn.method import ShardedSpikingNetwork
 from geartrain.papers.manycore_snn.spike_exchange import SpikeExchange
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from tests.conformance.harness import CLUSTER, sent_per_step
 from tests.graphs import SIMULATED
 from tests.sparse_tasks import simulate_steps, tiny_spiking_task

@@ -8,7 +8,7 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.registry import get_task
+from geartrain.tasks.registry import get_task
 from tests.sparse_tasks import tiny_spiking_task
 
 

@@ -11,12 +11,12 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
+from geartrain.simulator.models.tracing.tracer import task_workload
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
-from tests.distributed.parallel.reference import Recipe, mlp_recipe
 from tests.papers.shared.layout_searches import nodes_of, peak_bytes, small_llama
+from tests.strategies.model_parallel.reference import Recipe, mlp_recipe
 
 PLACEMENT = nodes_of(1)
 UNSPLIT = gt.OSDP(num_microbatches=1, weight_slices=1)

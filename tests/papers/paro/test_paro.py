@@ -9,17 +9,17 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.distributed.parallel.layout.mesh_collectives import MeshAxisCollective
-from geartrain.distributed.parallel.layout.mesh_groups import MeshProcessGroups
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.paro.method import PaROSharding
-from geartrain.perf.layout import CommOverlap, ParallelLayout
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
+from geartrain.strategies.model_parallel.execution.mesh_collectives import MeshAxisCollective
+from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProcessGroups
+from geartrain.training.layout import CommOverlap, ParallelLayout
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
-from tests.distributed.parallel.reference import mlp_recipe, residual_mlp
 from tests.papers.shared.layout_searches import nodes_of, peak_bytes
+from tests.strategies.model_parallel.reference import mlp_recipe, residual_mlp
 
 SHARDINGS = get_args(PaROSharding)
 PLACEMENT = nodes_of(2)

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.distributed.servers.partition import ServerPartition
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.strategies.servers.partition import ServerPartition
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import train

@@ -8,11 +8,11 @@ from torch import nn
 
 import geartrain
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.pc_asgd import stale_models
 from geartrain.papers.pc_asgd.method import extrapolate_stale_weights
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.compute.models import ConstantCompute
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.compute.models import ConstantCompute
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import StepRunner, run

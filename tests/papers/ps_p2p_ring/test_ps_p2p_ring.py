@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.task.batch import Batch

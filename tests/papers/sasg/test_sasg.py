@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 import geartrain
 from geartrain.common.errors import RunError
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch
 from tests.strategies.quadratic import CLUSTER, Quadratic, QuadraticBatches, history, target

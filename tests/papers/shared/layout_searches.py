@@ -2,11 +2,11 @@
 
 from functools import cache
 
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster import Cluster, Placement
-from geartrain.perf.memory import total_bytes
+from geartrain.simulator.cluster import Cluster, Placement
+from geartrain.simulator.memory import total_bytes
+from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
-from tests.distributed.parallel.reference import Recipe
+from tests.strategies.model_parallel.reference import Recipe
 
 DEVICE = {
     "name": "test",

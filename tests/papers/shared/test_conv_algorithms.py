@@ -14,9 +14,9 @@ from geartrain.papers.shared.conv_algorithms import (
     iter_convolutions,
     select_algorithms,
 )
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.perf.workload.spec import Kernel, Layer, Workload
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.workload.spec import Kernel, Layer, Workload
 
 DEVICE = Device(name="made up", memory=2**34, memory_bandwidth=1e30, flops={"fp32": 1e12}, source="made for tests")
 MIDDLE = ConvShape(16, 64, 56, 56, 64, 3, 3, 56, 56)

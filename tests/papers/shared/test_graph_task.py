@@ -7,8 +7,8 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.registry import get_task
 from geartrain.papers.shared.graph.networks import import_graph_library
+from geartrain.tasks.registry import get_task
 from tests.graphs import SIMULATED, random_graph
 
 NODE_ARRAYS = {key: value.numpy() for key, value in random_graph().items() if key != "edge_index"}

@@ -10,15 +10,15 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
-from geartrain.perf.cluster import Cluster
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER
-from tests.distributed.parallel.layout.test_layouts import InTurn
-from tests.distributed.parallel.reference import assert_all_close, mlp_recipe, residual_mlp
 from tests.papers.shared.layout_searches import DEVICE, linked_by, nodes_of, peak_bytes, small_llama
+from tests.strategies.model_parallel.execution.test_layouts import InTurn
+from tests.strategies.model_parallel.reference import assert_all_close, mlp_recipe, residual_mlp
 
 NAMES = ["osdp", "paro", "galvatron", "dt_fm"]
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import geartrain as gt
+from geartrain.common.progress_reporter import NullProgress
 from geartrain.papers.catalog import recorded_verdicts
 from geartrain.papers.shared.leaderboard import advice, board, record, update
 from geartrain.papers.shared.leaderboard.exact import SharedTraining
@@ -24,7 +25,6 @@ from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, 
 from geartrain.papers.shared.leaderboard.trials import Setting, Trials
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
-from geartrain.perf.trace.progress import NullProgress
 from geartrain.strategies import parse
 
 CNN = TRAINED_JOBS[0]

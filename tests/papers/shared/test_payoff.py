@@ -13,7 +13,7 @@ from geartrain.papers.shared.payoff import find_payoff, winning_ranges
 from geartrain.papers.shared.quantities import QUANTITIES
 from geartrain.papers.shared.setups import changed_cluster, uniform_workload
 from geartrain.papers.shared.tuning import Timed, best_exact, step_time, tune
-from geartrain.perf.cluster import Placement, load_cluster
+from geartrain.simulator.cluster import Placement, load_cluster
 
 LAB = Lab("default")
 NBYTES = 40e6

@@ -7,7 +7,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.registry import get_task
+from geartrain.tasks.registry import get_task
 from tests.graphs import SIMULATED
 from tests.sparse_tasks import random_sparse_data
 

@@ -13,11 +13,6 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError, TaskError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.character_lm import CharacterLMTask
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.models.workloads import get_workload
 from geartrain.papers.shared.uneven_pipeline import cost, worker
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
@@ -30,15 +25,20 @@ from geartrain.papers.shared.uneven_pipeline.stage_plan import parse_stage_plan
 from geartrain.papers.spp.device_order import min_cut_order
 from geartrain.papers.spp.method import SPP
 from geartrain.papers.spp.partitioner import partition_stages
-from geartrain.perf.cluster import Placement
-from geartrain.perf.cluster.files import load_cluster, parse_cluster
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, ScheduleOp
-from geartrain.perf.trace.step_times import mean_step_statistics
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.simulator.cluster import Placement
+from geartrain.simulator.cluster.files import load_cluster, parse_cluster
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable, ScheduleOp
+from geartrain.tasks.character_lm import CharacterLMTask
+from geartrain.tasks.digits import Digits
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trace.step_times import mean_step_statistics
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import (
@@ -52,8 +52,8 @@ from tests.conformance.harness import (
     with_resolved_strategy,
 )
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
-from tests.distributed.parallel.pipelines import DeepMLPTask, with_infinite_target
 from tests.papers.spp.spp_reference import HomogeneousStageCostModel, makespan_bound
+from tests.strategies.model_parallel.pipelines import DeepMLPTask, with_infinite_target
 
 ENGINE = SimulatedEngine(DEFAULT_COMPUTE)
 

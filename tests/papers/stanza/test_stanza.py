@@ -6,18 +6,18 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.models.workloads import get_workload
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import Roofline
 from geartrain.planning.search_space import initial_search_strategies
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, sent_per_step, train
-from tests.distributed.parallel.reference import mlp_recipe
+from tests.strategies.model_parallel.reference import mlp_recipe
 
 COMPUTE = Roofline(0.5)
 ENGINE = SimulatedEngine(COMPUTE)

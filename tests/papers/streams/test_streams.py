@@ -7,15 +7,15 @@ import pytest
 import torch
 
 import geartrain as gt
+from geartrain.comm.averaging import gossip_graphs
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.averaging import gossip_graphs
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.workloads import get_workload
 from geartrain.papers.streams.method import _GossipGradientExchange
 from geartrain.papers.streams.task import KrasulinaPCATask
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED

@@ -10,23 +10,23 @@ import pytest
 import torch
 
 from geartrain.common.errors import PlacementError, RunError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.papers.switchml.method import SwitchML
 from geartrain.papers.switchml.protocol import transport
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.packets import HEADER_BYTES
 from geartrain.papers.switchml.protocol.sliding_window import num_header_only_packets
-from geartrain.perf.cluster import LinkSpec, Star
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster import LinkSpec, Star
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.harness import StepRunner, plain_loop, run, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask
-from tests.engines.emulated.support import cluster
 from tests.papers.ps_p2p_ring.test_ps_p2p_ring import communication_time
 from tests.papers.switchml.switch_program import SWITCH, SwitchSumProgram, packets_sent
+from tests.simulator.emulated.support import cluster
 
 CLUSTER = load_cluster("ethernet-10g")
 # the link latency covers a full route, half of which leads to the switch
@@ -215,7 +215,7 @@ def test_simulator_detects_deadlock_without_packet_loss():
 @pytest.mark.multi
 @pytest.mark.parametrize("loss", [0.0, 0.02])
 def test_real_processes_sum_over_udp(loss):
-    from geartrain.engines.real.engine import RealEngine  # its processes need what only this engine imports
+    from geartrain.runtime.real.engine import RealEngine  # its processes need what only this engine imports
 
     main = SwitchSumProgram(replace(CONFIG, packet_loss=loss, slots=16), (1, 3000, 60_000))
     record = RealEngine().run(main, load_cluster("local"), workers=3, services=SWITCH)
@@ -231,7 +231,7 @@ def test_real_processes_sum_over_udp(loss):
 @pytest.mark.emu
 @pytest.mark.xdist_group("processes")
 def test_emulated_switch_aggregates_at_link_bandwidth():
-    from geartrain.engines.emulated.engine import EmulatedEngine
+    from geartrain.simulator.emulated.engine import EmulatedEngine
 
     link = LinkSpec(bandwidth="50 Mbit/s", latency="0 s", mtu="9000 B")
     main = SwitchSumProgram(replace(CONFIG, values_per_packet=2239, timeout=0.1), (500_000,) * 3)

@@ -7,15 +7,15 @@ from sklearn.linear_model import SGDClassifier, SGDRegressor
 
 import geartrain as gt
 from geartrain.common.errors import RunError, StrategyError
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.shared.fingerprint import strategy_fingerprint
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
 from geartrain.papers.shared.sparse_linear.worker import import_sgd_kernels
 from geartrain.papers.symsgd.method import SymSGDWorker, sample_sparse_projection
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from tests.conformance.harness import StepRunner
 from tests.graphs import SIMULATED
 from tests.sparse_tasks import random_sparse_data, tiny_linear_task, trained_weight

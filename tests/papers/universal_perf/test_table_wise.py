@@ -9,7 +9,7 @@ from torch.utils.checkpoint import checkpoint
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.models.zoo.dlrm import DLRM, DLRMSize
+from geartrain.tasks.models.dlrm import DLRM, DLRMSize
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks")  # from torch.optim.Adagrad
 

@@ -11,12 +11,12 @@ from geartrain.common.errors import (
     UnitError,
     UnknownNameError,
 )
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.parser import parse_compute
-from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
-from geartrain.perf.workload.transforms import with_zipf_embedding_lookups
-from geartrain.prediction.estimate import predict_one
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.compute.parser import parse_compute
+from geartrain.simulator.prediction.estimate import predict_one
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
+from geartrain.simulator.workload.transforms import with_zipf_embedding_lookups
 from geartrain.strategies import parse
 from tests.cli.calls import assert_rejected, named_options, rejection
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import cache
 
 import pytest
+from tests.user_scripts.frameworks.assets import write_assets
 
 import geartrain as gt
 from tests.planning.emit.launch import JOBS, capture_launch, simulate, torchrun_launch
-from tests.user_scripts.frameworks.assets import write_assets
 
 pytestmark = [
     pytest.mark.newest_torch,

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster import LinkSpec
 from geartrain.planning.predict import bottleneck
 from geartrain.planning.predict.bottleneck import explain_bottleneck, single_node_spec
 from geartrain.planning.predict.memory_remedy import find_memory_remedies
-from geartrain.prediction.analytical import predict
-from tests.prediction.toy_setup import (
+from geartrain.simulator.cluster import LinkSpec
+from geartrain.simulator.prediction.analytical import predict
+from tests.simulator.prediction.toy_setup import (
     FLOPS,
     GIBI,
     MEBI,

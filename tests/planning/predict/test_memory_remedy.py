@@ -5,9 +5,6 @@ import math
 import pytest
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster import LinkSpec
-from geartrain.perf.graph.framework_profiles import FrameworkSpec
-from geartrain.perf.workload.spec import LoRASettings
 from geartrain.planning.predict import memory_remedy
 from geartrain.planning.predict.memory_remedy import (
     accumulate_until_fit,
@@ -22,10 +19,13 @@ from geartrain.planning.predict.memory_remedy import (
 )
 from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.planning.settings import micro_batch_size
-from geartrain.prediction.bottleneck_types import FitStep
 from geartrain.run import arguments
+from geartrain.simulator.cluster import LinkSpec
+from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.simulator.prediction.bottleneck_types import FitStep
+from geartrain.simulator.workload.spec import LoRASettings
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from tests.prediction.toy_setup import (
+from tests.simulator.prediction.toy_setup import (
     GIBI,
     MEBI,
     cluster,

@@ -7,9 +7,9 @@ import pytest
 
 from geartrain.planning.predict import prediction_list
 from geartrain.planning.predict.prediction_list import predict_all, with_explanation
-from geartrain.prediction import estimate
-from geartrain.prediction.estimate import predict_one
-from tests.prediction.toy_setup import (
+from geartrain.simulator.prediction import estimate
+from geartrain.simulator.prediction.estimate import predict_one
+from tests.simulator.prediction.toy_setup import (
     cluster,
     fixed_cost,
     make_prediction,

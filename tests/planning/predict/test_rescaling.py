@@ -4,8 +4,8 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.predict.rescaling import rescale_to_measurement
-from geartrain.prediction.analytical import predict
-from tests.prediction.toy_setup import fixed_cost, make_spec
+from geartrain.simulator.prediction.analytical import predict
+from tests.simulator.prediction.toy_setup import fixed_cost, make_spec
 
 
 def step_times(measured, framework=None):

@@ -3,15 +3,15 @@
 import pytest
 
 from geartrain.common.errors import ClusterError
-from geartrain.perf.cluster import LinkSpec, Matrix, TwoLevelTopology, load_cluster
-from geartrain.perf.cluster.measurements import Measurements
 from geartrain.planning.predict.what_if import (
     CLUSTER_SETTERS,
     get_cluster_value,
     with_cluster_value,
     with_unlimited_nodes,
 )
-from tests.prediction.toy_setup import cluster, mixed_cluster
+from geartrain.simulator.cluster import LinkSpec, Matrix, TwoLevelTopology, load_cluster
+from geartrain.simulator.cluster.measurements import Measurements
+from tests.simulator.prediction.toy_setup import cluster, mixed_cluster
 
 MULTI_DEVICE = cluster(per_node=2, inner=LinkSpec(bandwidth=1e10, latency=1e-6))
 TWO_LEVEL = MULTI_DEVICE.model_copy(

@@ -3,8 +3,8 @@
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster import load_cluster
 from geartrain.planning.sweep.axis import check_axis, parse_sweep_axis
+from geartrain.simulator.cluster import load_cluster
 
 
 def test_positive_range_is_log_spaced():

@@ -14,8 +14,8 @@ from geartrain.common.errors import TaskError
 from geartrain.planning.sweep.axis import parse_sweep_axis
 from geartrain.planning.sweep.result import Sweep
 from geartrain.planning.sweep.runner import run_sweep
-from tests.prediction.toy_setup import cluster, make_job
-from tests.results.html_helpers import ParsedHtml
+from tests.reports.html_helpers import ParsedHtml
+from tests.simulator.prediction.toy_setup import cluster, make_job
 
 STRATEGIES = ("ddp", "local_sgd:period=4", "single")  # the last one fails at every point
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)

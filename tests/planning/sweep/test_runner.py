@@ -6,12 +6,12 @@ import pytest
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_bandwidth
-from geartrain.perf.cluster.files import load_cluster
 from geartrain.planning.sweep.axis import parse_sweep_axis
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL
 from geartrain.planning.sweep.runner import run_sweep
 from geartrain.planning.sweep.summary import summarize_sweep
-from tests.prediction.toy_setup import FLOPS, MEBI, cluster, make_job, workload
+from geartrain.simulator.cluster.files import load_cluster
+from tests.simulator.prediction.toy_setup import FLOPS, MEBI, cluster, make_job, workload
 
 SIZE = 16 * MEBI
 COMPUTE = 8 * 4 * 3e9 / FLOPS

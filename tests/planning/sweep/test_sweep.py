@@ -4,9 +4,9 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, UnitError
-from geartrain.perf.cluster import load_cluster
 from geartrain.planning.sweep.summary import summarize_sweep
-from tests.run.compare.test_targets import make_task
+from geartrain.simulator.cluster import load_cluster
+from tests.tuning.compare.test_targets import make_task
 
 ALEXNET = {"workload": "alexnet", "cluster": "ethernet-10g"}
 

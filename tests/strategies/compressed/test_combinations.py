@@ -6,13 +6,13 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.distributed.compression.base import BucketSpec
-from geartrain.distributed.exchange.reducer import create_reducer
-from geartrain.engines.simulated.engine import SimulatedContext
-from geartrain.models.tasks.digits import Digits
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.placement import Placement
+from geartrain.comm.codecs.base import BucketSpec
+from geartrain.comm.exchange.reducer import create_reducer
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.simulated.engine import SimulatedContext
 from geartrain.strategies import parse
+from geartrain.tasks.digits import Digits
 from geartrain.training.core.membership import Members, Membership
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, train

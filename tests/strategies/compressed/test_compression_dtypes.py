@@ -6,14 +6,14 @@ import pytest
 import torch
 from torch import nn
 
+from geartrain.comm.codecs.base import BucketSpec, CodecState, pack_bytes, unpack_bytes
+from geartrain.comm.codecs.qsgd import QSGDCodec
+from geartrain.comm.codecs.terngrad import SharedTernGradCodec, TernGradCodec
+from geartrain.comm.codecs.top_k import TopKCodec
+from geartrain.comm.exchange.all_reduce import AllReduce
+from geartrain.comm.exchange.gtop_k import GTopKTree
+from geartrain.comm.exchange.parts import CODECS
 from geartrain.common.errors import NonFiniteLossError
-from geartrain.distributed.compression.base import BucketSpec, CodecState, pack_bytes, unpack_bytes
-from geartrain.distributed.compression.qsgd import QSGDCodec
-from geartrain.distributed.compression.terngrad import SharedTernGradCodec, TernGradCodec
-from geartrain.distributed.compression.top_k import TopKCodec
-from geartrain.distributed.exchange.all_reduce import AllReduce
-from geartrain.distributed.exchange.gtop_k import GTopKTree
-from geartrain.distributed.exchange.parts import CODECS
 from geartrain.strategies import parse
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task

@@ -6,9 +6,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.distributed.compression.dct import DCTTopK
-from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.placement import Placement
+from geartrain.comm.codecs.dct import DCTTopK
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.tasks.digits import Digits
 from tests.conformance.tasks import CurveFitTask
 from tests.strategies.round_timing import BATCH, cluster, round_time, workload
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.spec import CollectivesConfig
-from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.cluster.spec import CollectivesConfig
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
-from tests.distributed.collectives.test_times import STAR, make_cluster
+from tests.comm.collectives.test_times import STAR, make_cluster
 from tests.papers.ps_p2p_ring.test_ps_p2p_ring import LinearStackTask, step_time
 
 

@@ -3,9 +3,9 @@
 import pytest
 
 import geartrain as gt
-from geartrain.prediction.analytical import estimate_step_cost, predict
-from geartrain.prediction.simulated import simulate
-from geartrain.prediction.simulated_cost import simulate_step_cost
+from geartrain.simulator.prediction.analytical import estimate_step_cost, predict
+from geartrain.simulator.prediction.simulated import simulate
+from geartrain.simulator.prediction.simulated_cost import simulate_step_cost
 
 
 @pytest.mark.extended

@@ -4,10 +4,10 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.placement import Placement
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.harness import CLUSTER, StepRunner, run
 from tests.conformance.tasks import CurveFitTask

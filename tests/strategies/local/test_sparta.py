@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.strategies import parse
 from geartrain.strategies.local.sparta import draw_positions
 from tests.strategies.round_timing import BATCH, cluster, round_time, workload

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geartrain.perf.cluster.placement import Placement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.strategies import parse
 from geartrain.strategies.local.fragment import assign_fragments
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload

@@ -6,7 +6,7 @@ from geartrain.strategies import parse
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import resume, train
 from tests.conformance.test_conformance import equal
-from tests.distributed.parallel.pipelines import PairedLinearTask
+from tests.strategies.model_parallel.pipelines import PairedLinearTask
 
 COMBINATIONS = ["fsdp:tp=2", "pipeline:pp=2,tp=2", "pipeline:pp=2,fsdp=true"]
 

@@ -6,19 +6,19 @@ import pytest
 import torch
 
 from geartrain.common.errors import StrategyError
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tracing.model_preset import classification_loss
-from geartrain.models.tracing.traceable_model import Model, adamw
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.memory import total_bytes
-from geartrain.perf.rank_memory import MemoryUsage
 from geartrain.run.run import Run
+from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.memory import total_bytes
+from geartrain.simulator.models.tracing.model_preset import classification_loss
+from geartrain.simulator.models.tracing.traceable_model import Model, adamw
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.rank_memory import MemoryUsage
 from geartrain.strategies import parse
+from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
+from geartrain.tasks.registry import get_task
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, Placement, train
-from tests.distributed.parallel.pipelines import PairedLinearTask
+from tests.strategies.model_parallel.pipelines import PairedLinearTask
 
 
 def decoder():

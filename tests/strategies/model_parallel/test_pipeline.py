@@ -4,18 +4,23 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.graph.pipeline_actions import actions_by_stage, choose_num_microbatches
-from geartrain.perf.trace.step_times import mean_step_statistics
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.run.run import Run
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
+from geartrain.strategies.model_parallel.pipeline_actions import actions_by_stage, choose_num_microbatches
+from geartrain.training.trace.step_times import mean_step_statistics
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, StepRunner, run, train
-from tests.distributed.parallel.pipelines import DeepMLPTask, PairedLinearTask, TiedWeightsTask, with_infinite_target
+from tests.strategies.model_parallel.pipelines import (
+    DeepMLPTask,
+    PairedLinearTask,
+    TiedWeightsTask,
+    with_infinite_target,
+)
 from tests.strategies.model_parallel.test_tensor_parallel import model
 
 SCHEDULES = {

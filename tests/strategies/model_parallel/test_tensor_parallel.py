@@ -7,27 +7,27 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tracing.model_preset import classification_loss
-from geartrain.models.tracing.traceable_model import Model, adamw, trace_model
-from geartrain.models.workload_options import WorkloadOptions
-from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
-from geartrain.perf.cluster import Placement
-from geartrain.perf.graph.cost import layout_cost
-from geartrain.perf.layout import BlockPlan, ParallelLayout
-from geartrain.perf.memory import total_bytes
-from geartrain.perf.workload.transforms import with_activation_checkpointing
 from geartrain.run.run import Run
+from geartrain.simulator.cluster import Placement
+from geartrain.simulator.graph.cost import layout_cost
+from geartrain.simulator.memory import total_bytes
+from geartrain.simulator.models.tracing.model_preset import classification_loss
+from geartrain.simulator.models.tracing.traceable_model import Model, adamw, trace_model
+from geartrain.simulator.models.workload_options import WorkloadOptions
+from geartrain.simulator.workload.transforms import with_activation_checkpointing
 from geartrain.strategies import parse
+from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
+from geartrain.tasks.registry import get_task
+from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism
+from geartrain.training.layout import BlockPlan, ParallelLayout
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import InfiniteLossTask
 from tests.conformance.test_conformance import assert_passed, checks
-from tests.distributed.parallel.reference import mlp_recipe, residual_mlp
 from tests.llama import LlamaSize, llama
+from tests.strategies.model_parallel.reference import mlp_recipe, residual_mlp
 
 SIZES = {
     "gpt2": lambda: gpt2(GPT2Size(hidden_size=64, num_layers=2, num_heads=4, seq_len=32, vocab_size=100)),

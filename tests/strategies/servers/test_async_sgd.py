@@ -10,18 +10,18 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import NonFiniteLossError, RankFailed, StrategyError
-from geartrain.distributed.servers import asynchronous
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.workloads import get_workload
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.models import DEFAULT_COMPUTE, Roofline
-from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
+from geartrain.strategies.servers import asynchronous
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
+from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
@@ -394,7 +394,7 @@ def test_resumes_exactly_with_several_gradients_per_update(text, tmp_path):
     ],
 )
 def test_a_real_run_ends_when_a_worker_dies(text, number, reason):
-    from geartrain.engines.real.engine import RealEngine
+    from geartrain.runtime.real.engine import RealEngine
 
     strategy = parse(text)
     main = Trainer(strategy=strategy, task=CrashingTask(number=number), steps=12, batch=12)

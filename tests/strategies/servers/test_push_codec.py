@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.harness import StepRunner, run
 from tests.conformance.tasks import CurveFitTask

@@ -7,9 +7,6 @@ import torch
 
 from geartrain.common.storage import write_file
 from geartrain.common.written_files import record_files
-from geartrain.perf.trace.incremental_logs import LogSegment, dump_log_segment
-from geartrain.perf.trace.rank_log import RankLog, StepLogEntry
-from geartrain.perf.trace.run_files import checksummed_json
 from geartrain.training.checkpoint.files import (
     FORMAT_VERSION,
     begin_checkpoint,
@@ -18,6 +15,9 @@ from geartrain.training.checkpoint.files import (
     list_checkpoints,
     read_checkpoint_metadata,
 )
+from geartrain.training.trace.incremental_logs import LogSegment, dump_log_segment
+from geartrain.training.trace.rank_log import RankLog, StepLogEntry
+from geartrain.training.trace.run_files import checksummed_json
 
 
 @dataclass

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from geartrain.common.errors import OutputError, RankFailed
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.checkpoint import writer
 from geartrain.training.checkpoint.files import latest_checkpoint, list_checkpoints

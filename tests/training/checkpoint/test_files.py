@@ -7,7 +7,6 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.storage import list_files, write_file
-from geartrain.perf.trace.rank_log import RankLog, RunRecord
 from geartrain.training.checkpoint import files
 from geartrain.training.checkpoint.files import (
     file_checksum,
@@ -17,6 +16,7 @@ from geartrain.training.checkpoint.files import (
     remove_checkpoint,
     remove_checkpoints_after,
 )
+from geartrain.training.trace.rank_log import RankLog, RunRecord
 from tests.training.checkpoint.parts import StubStrategy, make_checkpoint, make_logs, make_metadata, saved_steps, sha256
 
 RUN = {"strategy": "ddp", "seed": 0}

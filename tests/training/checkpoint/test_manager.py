@@ -17,10 +17,8 @@ from torch.distributed.checkpoint.filesystem import FileSystemWriter
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, OutputError, TaskError
 from geartrain.common.output_files import lock_folder
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.trace.incremental_logs import load_log_segment
-from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.checkpoint.dcp import read_model_state
 from geartrain.training.checkpoint.files import (
@@ -40,6 +38,8 @@ from geartrain.training.core.hyperparameters import report_applied_change
 from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trace.incremental_logs import load_log_segment
+from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
 from tests.raising import raises_with

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.compute.host_work import host_optimizer_step_cost
-from geartrain.perf.compute.models import Roofline
+from geartrain.simulator.compute.host_work import host_optimizer_step_cost
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.core import backward
 from geartrain.training.core.backward import (

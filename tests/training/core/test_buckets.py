@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from geartrain.perf.cluster.batch_split import even_split_offsets
-from geartrain.perf.gradient_buckets import assign_buckets
+from geartrain.training.batch_split import even_split_offsets
 from geartrain.training.core.backward import is_nonfinite
+from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.buckets import (
     BucketLayout,
     GradientBuckets,

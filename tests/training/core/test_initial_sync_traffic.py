@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.files import load_cluster
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 
 BASE_BYTES = 4 * 256 * 256
 

@@ -13,10 +13,10 @@ from torch.utils.data import IterableDataset, TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.integrations.loop_adapter import TrainingLoopAdapter
-from geartrain.perf.cluster import NodeOverride, Overrides, load_cluster
-from geartrain.perf.compute.models import ConstantCompute
+from geartrain.simulator.cluster import NodeOverride, Overrides, load_cluster
+from geartrain.simulator.compute.models import ConstantCompute
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.core.buckets import GradientBuckets, bucket_layouts, is_gradient_unused
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.task_backward import TaskBackward

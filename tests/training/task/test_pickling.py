@@ -4,7 +4,7 @@ import pickle
 import sys
 
 from geartrain.common.usercode import loader
-from geartrain.models.tasks.registry import get_task
+from geartrain.tasks.registry import get_task
 
 SOURCE = """
 import torch

@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError, TaskError
-from geartrain.models.tasks.registry import get_task
-from geartrain.models.tracing.tracer import task_workload
+from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
+from geartrain.tasks.registry import get_task
 from geartrain.training.task.evaluation import evaluate_metrics
 from tests.plain_loop import lm_loss, padded_samples, train_plain
 from tests.training.task.parts import INPUTS, LABELS, compare, cross_entropy, make_task, network, sgd

@@ -10,9 +10,9 @@ import torch.distributed as dist
 from torch import nn
 
 import geartrain
-from geartrain.engines.real.engine import RealEngine
-from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.engines.simulated.process_group import SimulatedGroup
+from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.process_group import SimulatedGroup
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from tests.conformance.harness import train
 from tests.conformance.tasks import CurveFitTask

@@ -9,7 +9,7 @@ from torch.utils.checkpoint import checkpoint
 
 import geartrain
 from geartrain.common.errors import RunError, StrategyError
-from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import general_strategies, parse
 from tests.training.loops import BUCKETS, CLUSTER, Net, UserLoop, count_hooks, make_linear_model, rank_inputs, run
 

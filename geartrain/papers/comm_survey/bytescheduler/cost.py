@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.papers.shared.deferred_update_cost import (
     bucket_optimizer_step_time,
     bucket_parameters_by_module,
     layer_indices_by_bucket,
 )
-from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.network.transfer_times import native_collective_cost
 
 _BUCKET_INDEX_BYTES = 8
 

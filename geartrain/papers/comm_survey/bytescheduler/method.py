@@ -8,17 +8,17 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from geartrain.distributed.collectives.groups import new_worker_group
-from geartrain.distributed.collectives.p2p import wait_all
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.transfers import start_all_reduce
+from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.collectives.p2p import wait_all
+from geartrain.comm.exchange.transfers import start_all_reduce
 from geartrain.papers.comm_survey.bytescheduler.cost import partition_numels, priority_schedule_cost
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.optimizer_step import blocked_overlap_warnings
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Size
@@ -236,8 +236,8 @@ def _partition(flat: torch.Tensor, partition_size: int) -> tuple[torch.Tensor, .
 
 
 def _choice_of_rank_0(choice: int, group: dist.ProcessGroup | None) -> int:
-    with uncharged():
+    with untimed():
         message = torch.tensor([choice], dtype=torch.int64, device="cpu")
     dist.broadcast(message, group=group, group_src=0)
-    with uncharged():
+    with untimed():
         return int(message)

@@ -11,15 +11,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.exchange.bucket_cost import BucketCost, Shapes
-from geartrain.distributed.gradient_exchange.cost import step_cost_for_bucket_assignment
-from geartrain.distributed.gradient_exchange.grad_reduce import AsyncGradReducer
+from geartrain.comm.gradients.grad_reduce import AsyncGradReducer
 from geartrain.papers.comm_survey.mg_wfbp.tensor_fusion import merge_gradients
-from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.compute.models import ComputeTimeFn
-from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.compute.models import ComputeTimeFn
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.bucket import BucketCost, Shapes
+from geartrain.simulator.costs.gradient_exchange import step_cost_for_bucket_assignment
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters

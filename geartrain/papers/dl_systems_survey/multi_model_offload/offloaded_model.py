@@ -18,24 +18,24 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
-from geartrain.distributed.parallel.layout.fsdp_sharding import ModelWithLoss
-from geartrain.distributed.parallel.layout.model_analysis import (
+from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
+from geartrain.simulator.compute.host_work import host_device_copy_cost
+from geartrain.strategies.model_parallel.execution.fsdp_sharding import ModelWithLoss
+from geartrain.strategies.model_parallel.execution.model_analysis import (
     ModelAnalysis,
     build_meta_model,
     validate_layout_before_launch,
 )
-from geartrain.distributed.parallel.layout.pipeline_stages import (
+from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     PipelineChunkRunner,
     StagePartition,
     make_placeholder_tensor,
     with_shapes,
 )
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time, is_on_simulated_device, uncharged
-from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
-from geartrain.perf.compute.host_work import host_device_copy_cost
-from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.training.core.backward import weighted_backward
+from geartrain.training.core.compute_accounting import add_simulated_op_time, is_on_simulated_device, untimed
 from geartrain.training.core.context import Context
+from geartrain.training.layout import BlockPlan, ParallelLayout
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, set_global_rng_state
@@ -97,7 +97,7 @@ class OffloadedModel:
         gradients: The gradients of the trainable parameters by name.
     """
 
-    @uncharged()
+    @untimed()
     def __init__(self, ctx: Context, task: Task, num_groups: int, prefix: Path, *, verify: bool) -> None:
         self._task = task
         self._device = ctx.device
@@ -127,12 +127,12 @@ class OffloadedModel:
         users = self._partition.chunks_of
         return {name: value for name, value in self.state.items() if self._is_buffer(name) or group in users[name]}
 
-    @uncharged()
+    @untimed()
     def write_shared_value(self, name: str, value: Any) -> None:
         """Store `value` where the rank that runs one of the model's later layer groups can read it."""
         torch.save(value, f"{self._prefix}-{name}", pickle_module=cloudpickle)
 
-    @uncharged()
+    @untimed()
     def read_shared_value(self, name: str) -> Any:
         """Return the last value that any rank has stored under `name`."""
         return torch.load(f"{self._prefix}-{name}", weights_only=False)
@@ -216,7 +216,7 @@ class OffloadedModel:
         self.write_shared_value("gradients", _move_as_leaf_tensors(gradients, "cpu"))
 
     def _compute_loss(self, step: StepInProgress) -> Tensor:
-        with uncharged():
+        with untimed():
             batch = step.batch.map(lambda tensor: tensor.to(self._device, copy=True))  # forward may modify it
             set_global_rng_state(step.rng_states[0])
         loss = self._task.compute_loss(self._model, batch)
@@ -231,7 +231,7 @@ class OffloadedModel:
                 "sparse gradients and resized buffers cannot be offloaded; leave out {}", Option("layer_groups")
             )
         value = _move_as_leaf_tensors(value.detach(), "cpu")
-        with uncharged():
+        with untimed():
             if accumulate:
                 target.add_(value)
             else:

@@ -15,8 +15,6 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
-from geartrain.distributed.parallel.layout.deferred_init import reject_gradient_hooks
 from geartrain.papers.dl_systems_survey.multi_model_offload.offloaded_model import OffloadedModel, StepInProgress
 from geartrain.papers.dl_systems_survey.multi_model_offload.scheduler import LongestRemainingTimeScheduler, WorkItem
 from geartrain.papers.dl_systems_survey.multi_model_trainer import (
@@ -25,9 +23,10 @@ from geartrain.papers.dl_systems_survey.multi_model_trainer import (
     WorkRecord,
     single_rank_context,
 )
-from geartrain.perf.capture.compute_accounting import HOST_SYNC, add_simulated_op_time, uncharged
-from geartrain.perf.trace.trace_limit import MAX_TRACE_ENTRIES
+from geartrain.strategies.model_parallel.cpu_offload_stream import CpuOffloadStream
+from geartrain.strategies.model_parallel.execution.deferred_init import reject_gradient_hooks
 from geartrain.training.core.backward import step_optimizer_on_host
+from geartrain.training.core.compute_accounting import HOST_SYNC, add_simulated_op_time, untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import REQUEST_LOG_NAME, CoordinationMessage
 from geartrain.training.core.optimizer_step import OptimizerStep
@@ -36,6 +35,7 @@ from geartrain.training.requests import LeftLoop
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
+from geartrain.training.trace.trace_limit import MAX_TRACE_ENTRIES
 from geartrain.training.trainer import Trainer
 
 _LOG_NAME = "work items"
@@ -268,7 +268,7 @@ class _OffloadedModelWorker(Worker):
         is_update_deterministic: Whether the first optimizer step drew no random numbers, or None before it.
     """
 
-    @uncharged()
+    @untimed()
     def __init__(self, task: Task, seed: int, offloaded: OffloadedModel, wait_for_update: Callable[[], None]) -> None:
         self.model = task.build_model(seed)
         self._offloaded = offloaded
@@ -289,7 +289,7 @@ class _OffloadedModelWorker(Worker):
     def step(self, batches: Batches) -> StepResult:
         offloaded = self._offloaded
         optimizer = self._optimizer
-        with uncharged():
+        with untimed():
             batch = batches.take().map(torch.clone)  # a view would be saved with its whole dataset
         offloaded.write_shared_value("step", StepInProgress(batch, optimizer.loss_scale, [get_global_rng_state()]))
         self._wait_for_update()

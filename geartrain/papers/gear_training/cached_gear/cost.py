@@ -17,13 +17,13 @@ from functools import lru_cache
 
 import numpy as np
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placement, Traffic, sum_traffic
 from geartrain.papers.gear_training.workload import ItemPopularity, ItemWorkload
-from geartrain.perf.comm.transfer_times import native_collective_cost, route_uneven_all_to_all
-from geartrain.perf.compute.models import step_times
-from geartrain.perf.workload.spec import ParameterSpec
-from geartrain.perf.workload.transforms import with_tf32_convolutions
+from geartrain.simulator.compute.models import step_times
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import ComputeModel, Cost, OpCost, Placement, Traffic, sum_traffic
+from geartrain.simulator.network.transfer_times import native_collective_cost, route_uneven_all_to_all
+from geartrain.simulator.workload.spec import ParameterSpec
+from geartrain.simulator.workload.transforms import with_tf32_convolutions
 
 _ID_BYTES = 8
 _MIN_GRADIENT_ELEMENT_SIZE = 4

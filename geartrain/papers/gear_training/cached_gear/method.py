@@ -18,18 +18,18 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.side_effects import override_attributes
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache, ItemsToEncode
 from geartrain.papers.gear_training.cached_gear.cost import CachedGearCost, ItemsPerStep, expected_items
 from geartrain.papers.gear_training.method import Gear
 from geartrain.papers.gear_training.task import ITEM_ENCODER_TASKS, ItemEncoderTask
 from geartrain.papers.gear_training.workload import ItemWorkload
 from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.batch_split import shard_range
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.model_parallel.side_effects import override_attributes
+from geartrain.training.batch_split import shard_range
 from geartrain.training.checksum import tensor_checksum
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Equivalence, Requirements, Roles, Strategy
@@ -232,7 +232,7 @@ class CachedGearWorker(Worker):
         self._trained_in_encoder = [] if cache.is_frozen else encoder_parameters
         self._initial_checksums: list[str | None] = []
         if ctx.rank == self._encoder_ranks[0] and ctx.rank != 0:
-            with uncharged():
+            with untimed():
                 self._initial_checksums = [tensor_checksum(buffer) for buffer in self._encoder_buffers()]
 
     @property

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from geartrain.models.tasks.debian_packages import DEBIAN_PACKAGES_FILE
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.papers.shared.graph.task import GraphTask
+from geartrain.tasks.debian_packages import DEBIAN_PACKAGES_FILE
 
 
 def load_packages_graph() -> dict[str, Any]:

@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from geartrain.display.charts import COLORS, PALETTE, HeatmapCell, heatmap_chart
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard, outcome
 from geartrain.papers.shared.leaderboard.jobs import PREDICTED_JOBS, TRAINED_JOBS, PredictedJob, TrainedJob
@@ -19,6 +18,7 @@ from geartrain.papers.shared.leaderboard.method import (
     TABLE_WISE,
     RankedMethod,
 )
+from geartrain.reports.charts import COLORS, PALETTE, HeatmapCell, heatmap_chart
 
 if TYPE_CHECKING:
     import altair as alt

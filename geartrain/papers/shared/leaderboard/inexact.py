@@ -24,12 +24,12 @@ from geartrain.papers.shared.leaderboard.trials import (
     describe,
     make_run,
 )
-from geartrain.results.run_result import RunResult
-from geartrain.run.compare.retiming import learning_depends_on_timing
-from geartrain.run.search.candidate import Candidate
-from geartrain.run.search.shortlist import HARSHEST_VALUE_FACTOR, suits_length
-from geartrain.run.search.space import StepPredictor
 from geartrain.strategies import parse
+from geartrain.training.results.run_result import RunResult
+from geartrain.tuning.compare.retiming import learning_depends_on_timing
+from geartrain.tuning.search.candidate import Candidate
+from geartrain.tuning.search.shortlist import HARSHEST_VALUE_FACTOR, suits_length
+from geartrain.tuning.search.space import StepPredictor
 
 _HOPE = 0.85
 """A neighbor about which nothing can be predicted is expected to take this share of the leader's time."""

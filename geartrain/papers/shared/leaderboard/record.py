@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 
 from geartrain.papers.shared.leaderboard.jobs import MAX_STEPS_FACTOR, SEEDS, Job, TrainedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
-from geartrain.perf.trace.run_files import pretty_json
+from geartrain.training.trace.run_files import pretty_json
 
 RECORDS_FOLDER = Path(__file__).parent / "records"
 

@@ -11,18 +11,18 @@ from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.metric_names import is_lower_better
+from geartrain.common.progress_reporter import NullProgress, ProgressReporter
 from geartrain.papers.shared.fingerprint import option_values, run_values, strategy_fingerprint, task_values
 from geartrain.papers.shared.leaderboard.jobs import SEEDS, NamedNetwork, TrainedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
 from geartrain.papers.shared.saved_runs import load_or_train
-from geartrain.perf.trace.progress import NullProgress, ProgressReporter
-from geartrain.results.run_result import RunResult
 from geartrain.run.arguments import resolve_task
-from geartrain.run.compare.compare import build_grid
-from geartrain.run.compare.runner import execute_jobs
 from geartrain.run.options import RunOptions
 from geartrain.run.run import Run
 from geartrain.strategies import parse
+from geartrain.training.results.run_result import RunResult
+from geartrain.tuning.compare.compare import build_grid
+from geartrain.tuning.compare.runner import execute_jobs
 
 _TIMED_STEPS = 6
 """Enough to time an exact strategy, after the steps in which it profiles and one of warm-up."""

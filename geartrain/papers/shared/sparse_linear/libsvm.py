@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.debian_packages import DEBIAN_PACKAGES_FILE
 from geartrain.papers.shared.sparse_linear.task import SparseLinearTask
+from geartrain.tasks.debian_packages import DEBIAN_PACKAGES_FILE
 
 
 def load_package_word_counts(*, test: bool = False) -> tuple[Any, Any]:

@@ -17,8 +17,6 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import chain
 
-from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ComputeModel, OpCost, Placement, Traffic, TransferSpec, Workload
 from geartrain.papers.shared.uneven_pipeline.list_scheduling import StageTransferTimes
 from geartrain.papers.shared.uneven_pipeline.stage_plan import (
     LOSS_SUMS_BYTES,
@@ -26,11 +24,13 @@ from geartrain.papers.shared.uneven_pipeline.stage_plan import (
     plan_activation_transfers,
     split_sample_ranges,
 )
-from geartrain.perf.cluster.device import Device
-from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
-from geartrain.perf.compute.models import step_times
-from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE, assign_buckets
-from geartrain.perf.workload.pipeline_chunks import chunks_by_parameter, layers_by_block
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.compute.models import step_times
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.terms import ComputeModel, OpCost, Placement, Traffic, TransferSpec, Workload
+from geartrain.simulator.network.transfer_times import native_collective_cost, transfer_time
+from geartrain.simulator.workload.pipeline_chunks import chunks_by_parameter, layers_by_block
+from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE, assign_buckets
 
 Ranks = tuple[int, ...]
 

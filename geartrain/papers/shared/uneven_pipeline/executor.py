@@ -23,10 +23,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import without_dispatch_modes
-from geartrain.distributed.collectives.groups import new_worker_group
-from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums
 from geartrain.papers.shared.uneven_pipeline.pass_order import Pass
 from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel

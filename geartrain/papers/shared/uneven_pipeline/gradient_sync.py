@@ -12,10 +12,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.comm.collectives.p2p import wait_all
+from geartrain.comm.exchange.transfers import start_all_reduce
 from geartrain.common.errors import RunError
-from geartrain.distributed.collectives.p2p import wait_all
-from geartrain.distributed.exchange.transfers import start_all_reduce
-from geartrain.perf.gradient_buckets import assign_buckets
+from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.buckets import clear_unused_gradients
 from geartrain.training.core.context import Context
 from geartrain.training.task.loss import BatchLoss

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
-from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
-from geartrain.perf.workload.spec import Workload
+from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
+from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.strategy import Requirements, Strategy
 
 if TYPE_CHECKING:
@@ -30,12 +30,12 @@ class UnevenPipelineStrategy(Strategy):
         return 0, 1  # each stage splits the global batch in its own way
 
     def check_task(self, task: Task, num_workers: int) -> None:
-        from geartrain.models.tasks.timing_only import TimingOnlyTask
+        from geartrain.simulator.timing_only.task import TimingOnlyTask
 
         if not isinstance(task, TimingOnlyTask):
             # Import lazily: the model analysis loads FSDP, which is slow, and predictions do not need it.
-            from geartrain.distributed.parallel.layout.model_analysis import validate_layout_before_launch
             from geartrain.papers.shared.uneven_pipeline.task_stage_model import evenly_replicated_layout
+            from geartrain.strategies.model_parallel.execution.model_analysis import validate_layout_before_launch
 
             layout = self.chunk_layout(num_workers)
             validate_layout_before_launch(task, evenly_replicated_layout(layout), len(layout.ranks))

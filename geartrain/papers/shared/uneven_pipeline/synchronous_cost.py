@@ -18,8 +18,8 @@ from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
     simulate_schedule_timeline,
 )
 from geartrain.papers.shared.uneven_pipeline.stage_plan import LOSS_SUMS_BYTES, StagePlan
-from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, ScheduleOp
-from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
+from geartrain.simulator.step_cost import Cost, Traffic, sum_traffic
+from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 
 
 class SynchronousPipelineCost:

@@ -10,26 +10,26 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer, lazily_loaded_parameters
-from geartrain.distributed.parallel.layout.model_analysis import ModelAnalysis, build_meta_model
-from geartrain.distributed.parallel.layout.pipeline_evaluation import PipelineRanks
-from geartrain.distributed.parallel.layout.pipeline_stages import (
+from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
+from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
+from geartrain.simulator.capture.memory_tracker import tensors_in
+from geartrain.strategies.model_parallel.execution.lazy_storage import ParameterReplacer, lazily_loaded_parameters
+from geartrain.strategies.model_parallel.execution.model_analysis import ModelAnalysis, build_meta_model
+from geartrain.strategies.model_parallel.execution.pipeline_evaluation import PipelineRanks
+from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     BlockShapeInference,
     PipelineChunkRunner,
     StagePartition,
     check_stage_output_shape,
     make_placeholder_tensor,
 )
-from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
-from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
-from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
-from geartrain.perf.capture.block_tracer import intercept_blocks
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.capture.memory_tracker import tensors_in
-from geartrain.perf.layout import BlockPlan, ParallelLayout
+from geartrain.strategies.model_parallel.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.training.analysis.block_tracer import intercept_blocks
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.sync_batch_norm import SyncBatchNormMode, join_own_group
+from geartrain.training.layout import BlockPlan, ParallelLayout
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
@@ -96,7 +96,7 @@ class TaskStageModel(StageModel):
 
     def forward(self, chunk: int, batch: Batch, inputs: Sequence[Tensor], seed: int) -> list[Tensor] | BatchLoss:
         losses: list[BatchLoss] = []
-        with uncharged():
+        with untimed():
             batch_copy = batch.map(torch.clone)  # the loss function may write to a batch that is used again
 
         def compute_loss() -> Tensor:

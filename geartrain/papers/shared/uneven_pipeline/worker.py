@@ -10,11 +10,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.comm.collectives.p2p import wait_all
 from geartrain.common.seeding import derive_seed
-from geartrain.distributed.collectives.p2p import wait_all
-from geartrain.distributed.parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.papers.shared.uneven_pipeline.executor import (
     LOSS_SUMS_SPEC,
     PipelineRankResources,
@@ -24,9 +21,12 @@ from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums, Repl
 from geartrain.papers.shared.uneven_pipeline.pass_order import Pass, merge_stage_orders
 from geartrain.papers.shared.uneven_pipeline.stage_model import SimulatedStageModel, StageModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
-from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
-from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable
+from geartrain.simulator.models.workload_cache import cached_task_workload
+from geartrain.simulator.timing_only.task import TimingOnlyTask
+from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable
+from geartrain.strategies.model_parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
+from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.deferred_read import DeferredRead
 from geartrain.training.core.optimizer_step import OptimizerStep
@@ -36,7 +36,7 @@ from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 
 if TYPE_CHECKING:
-    from geartrain.distributed.parallel.layout.full_model import FullModelGatherer
+    from geartrain.strategies.model_parallel.execution.full_model import FullModelGatherer
 
 _UNPLANNED_NOTE = "without traced costs, the model is split by parameter count"
 _NO_REBATCH_NOTE = (
@@ -52,7 +52,7 @@ class StageWorker(Worker):
     evaluates_averaged_weights = True
     can_defer_reads = True
 
-    @uncharged()
+    @untimed()
     def __init__(self, ctx: Context, task: Task, layout: PipelineChunkPlacement) -> None:
         self._ctx = ctx
         self._stage: StageModel
@@ -65,8 +65,8 @@ class StageWorker(Worker):
             self._stage = SimulatedStageModel(workload, layout)
         else:
             # Import lazily: these load FSDP, which is slow, and timing-only runs do not need it.
-            from geartrain.distributed.parallel.layout import full_model
             from geartrain.papers.shared.uneven_pipeline.task_stage_model import TaskStageModel
+            from geartrain.strategies.model_parallel.execution import full_model
 
             self._stage = TaskStageModel(ctx, task, layout)
             self._full_model = full_model.FullModelGatherer(

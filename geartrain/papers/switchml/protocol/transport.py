@@ -34,8 +34,8 @@ from geartrain.papers.switchml.protocol.sliding_window import (
     packets_per_burst,
 )
 from geartrain.papers.switchml.protocol.switch import SwitchState
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
-from geartrain.perf.capture.op_cost import dtype_key
+from geartrain.simulator.capture.op_cost import dtype_key
+from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.context import Context
 
 STRAGGLER_TIMEOUT = 300.0
@@ -81,7 +81,7 @@ class LossyDatagramSocket:
     def _drop_randomly(self, rows: PacketRows) -> PacketRows:
         if self._random is None:
             return rows
-        with uncharged():
+        with untimed():
             draws = torch.rand(len(rows), generator=self._random, device=self._random.device)
             kept: PacketRows = rows[(draws >= self._loss).cpu().numpy()]
         return kept
@@ -117,7 +117,7 @@ class SwitchAllReduce:
         with self._socket.operation("all_reduce", flat.nbytes, range(group.size())):
             # Quantization really runs on the host, in NumPy. A simulation charges what it would cost on the device.
             add_simulated_op_time(quantize_cost(numel, element_size, dtype))
-            with uncharged():
+            with untimed():
                 chunks = split_into_packet_payloads(flat, self._config.values_per_packet)
                 self._stream_through_switch(chunks, self._config.make_quantizer(group.size(), chunks.dtype))
                 if not flat.is_meta:

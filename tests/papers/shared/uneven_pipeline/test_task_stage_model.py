@@ -9,8 +9,8 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from tests.distributed.parallel.layout.test_layouts import Irregular
-from tests.distributed.parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
+from tests.strategies.model_parallel.execution.test_layouts import Irregular
+from tests.strategies.model_parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
 
 
 class SequenceFirst(nn.Module):

@@ -1,0 +1,1 @@
+"""Communication between workers: codecs, exchanges and collectives."""

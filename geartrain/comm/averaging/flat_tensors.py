@@ -1,0 +1,164 @@
+"""Flat copies of a model's parameters or gradients, so that one message carries many tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from geartrain.training.core.bucket_plan import assign_buckets
+from geartrain.training.core.buckets import trainable_parameters
+
+
+def _gradient_or_zeros(parameter: nn.Parameter) -> Tensor:
+    if parameter.grad is None:
+        return torch.zeros_like(parameter)
+    return parameter.grad
+
+
+class FlatModel:
+    """Copies trainable parameters to and from one flat tensor per dtype, device and optimizer group."""
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        param_group_of: dict[nn.Parameter, int] = {}
+        for index, param_group in enumerate(optimizer.param_groups):
+            for parameter in param_group["params"]:
+                param_group_of[parameter] = index
+
+        # Splitting by optimizer group gives each flat tensor a single learning rate.
+        parameters = trainable_parameters(model)
+        keys = [(p.dtype, p.device, param_group_of.get(p)) for p in parameters]
+        self._groups: list[list[nn.Parameter]] = []
+        self._param_group_indices: list[int | None] = []
+        for indices in assign_buckets([p.nbytes for p in parameters], keys, None):
+            group = [parameters[index] for index in indices]
+            self._groups.append(group)
+            self._param_group_indices.append(param_group_of.get(group[0]))
+
+    def _flatten(self, get_tensor: Callable[[nn.Parameter], Tensor]) -> list[Tensor]:
+        flats = []
+        for group in self._groups:
+            flats.append(torch.cat([get_tensor(parameter).reshape(-1) for parameter in group]))
+        return flats
+
+    @torch.no_grad()
+    def values(self) -> list[Tensor]:
+        """Return flat copies of the current parameters."""
+        return self._flatten(lambda parameter: parameter.detach())
+
+    @torch.no_grad()
+    def gradients(self) -> list[Tensor]:
+        """Return flat copies of the current gradients, with zeros for missing ones."""
+        return self._flatten(_gradient_or_zeros)
+
+    @torch.no_grad()
+    def set_parameters(self, flats: list[Tensor]) -> None:
+        """Copy `flats` into the model's parameters."""
+        for group, flat in zip(self._groups, flats, strict=True):
+            parts = flat.split([parameter.numel() for parameter in group])
+            for parameter, values in zip(group, parts, strict=True):
+                parameter.copy_(values.view(parameter.shape))
+
+    def learning_rates(self) -> list[float]:
+        """Return the learning rate of each flat tensor, or 0 if the optimizer does not train it."""
+        rates = []
+        for index in self._param_group_indices:
+            if index is None:
+                rates.append(0.0)
+            else:
+                rates.append(float(self._optimizer.param_groups[index]["lr"]))
+        return rates
+
+
+@dataclass(frozen=True, eq=False)
+class _FlatParameterGroup:
+    """The parameters of one dtype and device, with a flat buffer that fits them all."""
+
+    parameters: tuple[nn.Parameter, ...]
+    flat: Tensor
+
+
+class FlatTensors:
+    """Flat buffers that hold one tensor per parameter.
+
+    Args:
+        parameters: Define the shapes, dtypes and devices.
+        at_least_fp32: Hold 16-bit parameters in float32.
+        merges: Whether parameters of the same dtype and device share a buffer.
+
+    Attributes:
+        flats: One 1-D buffer per dtype and device.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter], *, at_least_fp32: bool = False, merges: bool = True) -> None:
+        self._groups: list[_FlatParameterGroup] = []
+        sizes = [parameter.nbytes for parameter in parameters]
+        kinds = [(parameter.dtype, parameter.device) for parameter in parameters]
+        for indices in assign_buckets(sizes, kinds, None if merges else 1):
+            group = tuple(parameters[index] for index in indices)
+            dtype = group[0].dtype
+            if at_least_fp32:
+                dtype = torch.promote_types(dtype, torch.float32)
+            flat = torch.zeros(sum(p.numel() for p in group), dtype=dtype, device=group[0].device)
+            self._groups.append(_FlatParameterGroup(group, flat))
+
+    @property
+    def flats(self) -> list[Tensor]:
+        return [flat_group.flat for flat_group in self._groups]
+
+    @property
+    def parameter_dtypes(self) -> list[torch.dtype]:
+        """The dtype of the parameters in each buffer."""
+        return [flat_group.parameters[0].dtype for flat_group in self._groups]
+
+    @property
+    def shapes(self) -> list[tuple[tuple[int, ...], ...]]:
+        """The shapes of the parameters in each buffer."""
+        return [tuple(tuple(p.shape) for p in flat_group.parameters) for flat_group in self._groups]
+
+    @torch.no_grad()
+    def pack_parameters(self) -> None:
+        """Copy the parameters into the flat buffers."""
+        for flat_group in self._groups:
+            torch.cat([parameter.detach().reshape(-1) for parameter in flat_group.parameters], out=flat_group.flat)
+
+    @torch.no_grad()
+    def pack_gradients(self) -> None:
+        """Copy the gradients into the flat buffers, with zeros for missing ones."""
+        for parameter, view in self.param_views():
+            if parameter.grad is None:
+                view.zero_()
+            else:
+                view.copy_(parameter.grad)
+
+    @torch.no_grad()
+    def unpack_gradients(self) -> None:
+        """Copy the flat buffers into the gradients, allocating missing ones."""
+        for parameter, view in self.param_views():
+            if parameter.grad is None:
+                parameter.grad = view.clone()
+            else:
+                parameter.grad.copy_(view)
+
+    @torch.no_grad()
+    def unpack_parameters(self) -> None:
+        """Copy the flat buffers into the parameters."""
+        for parameter, view in self.param_views():
+            parameter.copy_(view)
+
+    @torch.no_grad()
+    def copy_from(self, flats: Sequence[Tensor]) -> None:
+        """Copy flat tensors with the same layout into the buffers."""
+        for buffer, flat in zip(self.flats, flats, strict=True):
+            buffer.copy_(flat)
+
+    def param_views(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        """Yield each parameter with its view of the buffers, shaped like the parameter."""
+        for flat_group in self._groups:
+            parts = flat_group.flat.split([parameter.numel() for parameter in flat_group.parameters])
+            for parameter, view in zip(flat_group.parameters, parts, strict=True):
+                yield parameter, view.view(parameter.shape)

@@ -1,0 +1,358 @@
+"""The `Reducer`, which replaces buckets with the members' weighted mean: encode, exchange, decode.
+
+Codec time is traced in the "compress" and "decompress" spans.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.comm.codecs.base import BucketSpec, CodecState
+from geartrain.comm.codecs.error_feedback import ErrorFeedback
+from geartrain.comm.collectives.background import BackgroundCollectives
+from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.collectives.p2p import wait_all
+from geartrain.comm.exchange.base import Phases, Reduction
+from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
+from geartrain.comm.exchange.server import SERVER_LOG_NAME
+from geartrain.comm.exchange.transfers import Transfer
+from geartrain.training.core.buckets import BucketLayout
+from geartrain.training.core.compute_accounting import cache_op_costs, untimed
+from geartrain.training.core.context import Context
+from geartrain.training.core.membership import Members
+
+
+def bucket_specs(layouts: Sequence[BucketLayout]) -> list[BucketSpec]:
+    """Return the shapes, dtype and device of each bucket of parameters."""
+    specs = []
+    for layout in layouts:
+        first = layout.parameters[0]
+        shapes = tuple(tuple(parameter.shape) for parameter in layout.parameters)
+        specs.append(BucketSpec(shapes, first.dtype, first.device))
+    return specs
+
+
+def create_reducer(options: SelectsParts, ctx: Context, specs: Sequence[BucketSpec], *, background: bool) -> Reducer:
+    """Return the reducer that `options` describe. All workers call this at the same point.
+
+    Args:
+        background: Whether all phases of an exchange must progress between `start` and `wait`.
+    """
+    return Reducer(options.exchange_parts, ctx, specs, background=background)
+
+
+@dataclass(eq=False)
+class _StartedBucket:
+    """A bucket between `Reducer.start` and `Reducer.wait`.
+
+    Attributes:
+        history: The transfers of each phase so far. A side stream needs their tensors to stay allocated.
+        works: What the last of those phases waits for, if it was launched without waiting.
+        finish: Writes the result. None until all transfers have completed.
+    """
+
+    index: int
+    reduction: Reduction
+    members: Members
+    phases: Phases
+    history: list[list[Transfer]] = field(default_factory=list)
+    works: list[dist.Work] = field(default_factory=list)
+    finish: Callable[[], None] | None = None
+
+
+class Reducer:
+    """Combines buckets across the members of a round, in place.
+
+    A round is any number of calls of `start`, in the same order on all members, and then `wait`.
+
+    Args:
+        specs: The layout of each bucket.
+        background: Whether all phases must progress between `start` and `wait`.
+        overlap: Whether at least the first phase must.
+        momentum: The factor of momentum correction, or None.
+    """
+
+    def __init__(
+        self,
+        parts: ExchangeParts,
+        ctx: Context,
+        specs: Sequence[BucketSpec],
+        *,
+        background: bool,
+        overlap: bool = False,
+        momentum: float | None = None,
+    ) -> None:
+        parts.check_num_workers(ctx.num_workers)
+        self._parts = parts
+        self._ctx = ctx
+        self._specs = tuple(specs)
+        self._members_can_change = ctx.members_can_change
+        self._states = [self._new_codec_state(index) for index in range(len(specs))]
+        self._feedback = [ErrorFeedback(spec, momentum) if parts.error_feedback else None for spec in specs]
+        self._started: list[_StartedBucket] = []
+        self._undo: list[Callable[[], None]] = []
+        self._is_round_open = False
+        self._failure: str | None = None
+        self._server_log = None
+        if parts.exchange.uses_server and ctx.world_size > ctx.num_workers:
+            self._server_log = ctx.control_plane.open_coordination_log(SERVER_LOG_NAME)
+
+        # The backend runs a launched collective by itself. Anything else needs a thread: a task's, or that of `wait`.
+        # If a member can be lost, transfers run one at a time, so that none is in flight when the round is undone.
+        self._launches_in_start = not parts.exchange.blocks and not self._members_can_change
+        needs_task = background and parts.has_two_phases
+        if not self._launches_in_start:
+            needs_task = background or overlap
+        self._task: BackgroundCollectives | None = None
+        if needs_task and (self._members_can_change or self._server_log is not None):  # both go through the host
+            self._task = BackgroundCollectives(ctx, ctx.workers, _unused, "exchange", blocks_host=True)
+        elif needs_task and ctx.num_workers > 1:
+            self._task = BackgroundCollectives(ctx, new_worker_group(ctx), _unused, "exchange")
+
+    def _new_codec_state(self, index: int) -> CodecState:
+        # Buckets can be in different phases at once, so common generators would make the draws depend on timing.
+        purpose = f"codec {index}" if index else "codec"
+        state = CodecState(self._ctx.rng(purpose), self._ctx.shared_rng(purpose))
+        self._parts.codec.init_state(self._specs[index], state)
+        return state
+
+    @torch.no_grad()
+    def start(self, index: int, flat: Tensor, weight: float, members: Members, *, applied_weight: float = 1.0) -> None:
+        """Start to replace `flat`, the values of bucket `index`, with the members' weighted mean or aggregate.
+
+        It neither blocks nor reports a lost member. With one member, nothing is encoded or sent.
+
+        Args:
+            weight: This worker's weight. The members' weights must sum to 1, unless `ctx.members_can_change`. A
+                member with weight 0 contributes nothing, and if all have, the result is zero.
+            applied_weight: The factor by which `flat` has already been multiplied.
+        """
+        if not self._is_round_open:
+            self._undo.clear()
+            self._is_round_open = True
+        if not flat.numel():
+            return
+        if self._members_can_change:
+            self._remember_state(index, flat)
+        if members.group.size() == 1:
+            if weight == 0:
+                flat.zero_()
+            elif applied_weight != 1:
+                flat.div_(applied_weight)
+            return
+
+        reduction = self.create_reduction(index, flat, weight, members, applied_weight)
+        bucket = _StartedBucket(index, reduction, members, reduction.run(self._parts.exchange))
+        self._started.append(bucket)
+        self._advance(bucket)
+        if self._task is not None:
+            self._task.start(function=partial(self._complete_in_task, bucket))
+        elif self._launches_in_start:
+            self._launch(bucket)
+
+    def create_reduction(
+        self, index: int, flat: Tensor, weight: float, members: Members, applied_weight: float
+    ) -> Reduction:
+        """Return what `start` runs, for a caller that decides by itself when each phase begins."""
+        return Reduction(
+            flat=flat,
+            spec=self._specs[index],
+            codec=self._parts.codec,
+            state=self._states[index],
+            feedback=self._feedback[index],
+            aggregator=self._parts.aggregator,
+            weight=weight * members.host_share,
+            applied_weight=applied_weight,
+            rank=members.group.rank(),
+            num_members=members.group.size(),
+            normalizes_weights=self._members_can_change,
+            server_log=self._server_log,
+        )
+
+    @torch.no_grad()
+    def wait(self) -> None:
+        """Block until every started bucket holds its result, which is bitwise equal on all members.
+
+        Raises:
+            RuntimeError: If a member was lost. If `ctx.members_can_change`, the round has then been undone.
+        """
+        started = self._started
+        self._started = []
+        self._is_round_open = False
+        if self._task is not None:
+            self._task.wait()
+        elif self._launches_in_start:
+            self._launch_later_phases(started)
+        else:
+            for bucket in started:
+                self._complete(bucket)
+
+        if self._failure is not None:
+            message = self._failure
+            self._failure = None
+            self.undo_round()
+            raise RuntimeError(message)
+        for bucket in started:
+            if bucket.finish is None:
+                wait_all(bucket.works)
+                self._advance(bucket)
+            assert bucket.finish is not None, "an exchange has at most two phases"
+            with self._computing(bucket, "decompress"):
+                bucket.finish()
+
+    def _launch_later_phases(self, started: Sequence[_StartedBucket]) -> None:
+        """Launch every bucket's last transfer before waiting for any, so that they overlap with decoding."""
+        if not self._parts.has_two_phases:
+            return
+        for bucket in started:
+            wait_all(bucket.works)
+            self._advance(bucket)
+            if bucket.finish is None:
+                self._launch(bucket)
+
+    def _advance(self, bucket: _StartedBucket) -> None:
+        """Compute up to the next transfers of `bucket`."""
+        with self._computing(bucket, "compress"):
+            try:
+                transfers = next(bucket.phases)
+            except StopIteration as end:
+                bucket.finish = end.value
+                return
+        bucket.history.append(transfers)
+
+    def _launch(self, bucket: _StartedBucket) -> None:
+        bucket.works = []
+        for transfer in bucket.history[-1]:
+            bucket.works.extend(transfer.launch(self._ctx, bucket.members))
+
+    @torch.no_grad()
+    def _complete_in_task(self, bucket: _StartedBucket, group: dist.ProcessGroup) -> None:
+        # The task's group stands in for that of all workers. Nothing else uses any other group of members.
+        if not self._members_can_change and bucket.members.group.size() == group.size():
+            bucket.members = replace(bucket.members, group=group)
+        self._complete(bucket)
+
+    def _complete(self, bucket: _StartedBucket) -> None:
+        """Run the remaining phases of `bucket` one after the other, unless the round has failed."""
+        while bucket.finish is None and self._failure is None:
+            try:
+                for transfer in bucket.history[-1]:
+                    wait_all(transfer.launch(self._ctx, bucket.members))
+            except RuntimeError as error:
+                if not self._members_can_change:
+                    raise
+                self._failure = str(error)  # The error itself would keep the failed connections open.
+                return
+            self._advance(bucket)
+
+    @contextmanager
+    def _computing(self, bucket: _StartedBucket, span: str) -> Iterator[None]:
+        with ExitStack() as stack:
+            if not self._parts.is_lossless:
+                stack.enter_context(self._ctx.trace.span(span))
+            # With gathered weights, the operators depend on those of the other members.
+            if not self._members_can_change and self._parts.aggregator is None:
+                reduction = bucket.reduction
+                weighting = (reduction.weight == 0, reduction.weight == reduction.applied_weight)
+                stack.enter_context(cache_op_costs(self, bucket.index, span, len(bucket.history), weighting))
+            yield
+
+    def _remember_state(self, index: int, flat: Tensor) -> None:
+        state = self._states[index]
+        tensors = [flat, *state.tensors.values(), *self.bucket_residuals(index)]
+        copies = [tensor.clone() for tensor in tensors]
+        with untimed():
+            local_rng = state.local_rng.get_state()
+            shared_rng = state.shared_rng.get_state()
+
+        def restore() -> None:
+            for tensor, copy in zip(tensors, copies, strict=True):
+                tensor.copy_(copy)
+            state.local_rng.set_state(local_rng)
+            state.shared_rng.set_state(shared_rng)
+
+        self._undo.append(restore)
+
+    @torch.no_grad()
+    def undo_round(self) -> None:
+        """Restore the buckets and the codec's state to what they were before the last round.
+
+        Call it after `wait` if the round has failed on another member. It does nothing unless `ctx.members_can_change`.
+        """
+        for restore in self._undo:
+            restore()
+        self._undo.clear()
+
+    def commit_round(self) -> None:
+        """Free the copies that `undo_round` would need. Otherwise the next round does."""
+        self._undo.clear()
+
+    def bucket_residuals(self, index: int) -> list[Tensor]:
+        """Return the tensors that carry earlier values of one bucket into the next round."""
+        feedback = self._feedback[index]
+        return [] if feedback is None else list(feedback.tensors.values())
+
+    def residuals(self) -> list[Tensor]:
+        """Return the `bucket_residuals` of all buckets."""
+        tensors: list[Tensor] = []
+        for index in range(len(self._specs)):
+            tensors.extend(self.bucket_residuals(index))
+        return tensors
+
+    def clear_residuals(self) -> None:
+        for tensor in self.residuals():
+            tensor.zero_()
+
+    def clear_residuals_after_overflow(self, results: Sequence[Tensor]) -> None:
+        """Clear the residuals unless all `results` are finite. Otherwise a gradient scaler would skip every step."""
+        if not self._parts.error_feedback:
+            return
+        is_finite = torch.stack([flat.isfinite().all() for flat in results]).all()
+        for tensor in self.residuals():
+            tensor.masked_fill_(~is_finite, 0)  # unlike an `if`, it does not wait for the device
+
+    def shared_state_dict(self) -> dict[str, Any]:
+        """Return the state that is equal on all members, which a worker that was away needs."""
+        return {
+            "rng": [state.shared_rng.get_state() for state in self._states],
+            "tensors": [state.tensors for state in self._states],
+        }
+
+    def load_shared_state_dict(self, shared: dict[str, Any]) -> None:
+        for state, rng, tensors in zip(self._states, shared["rng"], shared["tensors"], strict=True):
+            state.shared_rng.set_state(rng.cpu())
+            for name, tensor in state.tensors.items():
+                tensor.copy_(tensors[name])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state between two rounds, in the form of `BucketExchange.state_dict`."""
+        return {
+            "residuals": self.residuals(),
+            "local": [state.local_rng.get_state() for state in self._states],
+            "shared": self.shared_state_dict(),
+        }
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        for tensor, residual in zip(self.residuals(), saved["residuals"], strict=True):
+            tensor.copy_(residual)
+        if saved["local"] is not None:  # A newly joined worker keeps its fresh generators.
+            for state, rng in zip(self._states, saved["local"], strict=True):
+                state.local_rng.set_state(rng.cpu())
+        self.load_shared_state_dict(saved["shared"])
+
+    def close(self) -> None:
+        """Stop the background task."""
+        if self._task is not None:
+            self._task.close()
+
+
+def _unused(group: dist.ProcessGroup) -> None:
+    raise AssertionError("every bucket names its own function")

@@ -1,0 +1,291 @@
+"""The step hooks of `ddp` for a codec, an aggregator, or members that can change.
+
+Each step is one round of `Context.membership`. If a member is lost, the reducer restores this worker's own gradients,
+and the remaining members exchange them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from geartrain.comm.exchange.parts import ExchangeParts
+from geartrain.comm.exchange.reducer import Reducer, bucket_specs
+from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
+from geartrain.training.core.buckets import Bucket, BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.context import Context
+from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
+from geartrain.training.core.hyperparameters import sgd_momentum
+from geartrain.training.core.membership import Members
+from geartrain.training.core.stateful import on_devices_of
+
+
+class DDPHooks(GradientSyncHooks):
+    """Passes the gradient buckets through a `Reducer`.
+
+    Args:
+        bucket_size, overlap, momentum_correction: The options of `DDP`.
+    """
+
+    _reducer: Reducer  # `replace_buckets` sets both
+    _momentum: CompressedMomentum | None
+
+    def __init__(
+        self,
+        parts: ExchangeParts,
+        ctx: Context,
+        loop: TrainingLoop,
+        *,
+        bucket_size: int | None,
+        overlap: bool,
+        momentum_correction: bool | None,
+    ) -> None:
+        self._parts = parts
+        self._ctx = ctx
+        self._loop = loop
+        self._members_can_change = ctx.members_can_change
+        self.needs_own_weight = self._members_can_change or parts.aggregator is not None
+        if momentum_correction is None:
+            momentum_correction = parts.error_feedback and bool(sgd_momentum(loop.optimizer))
+        self._moved_momentum = None
+        self._compresses_momentum = False
+        if momentum_correction and parts.codec.aggregation == "pairs":
+            self._moved_momentum = MovedMomentum(loop.optimizer)
+        elif momentum_correction:
+            CompressedMomentum.check_optimizer(loop.optimizer)
+            self._compresses_momentum = True
+
+        self._layouts: Sequence[BucketLayout] = ()
+        layouts = bucket_layouts(trainable_parameters(loop.model), bucket_size)
+        super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=overlap)
+        self.consumes_gradients = bool(self.exchange.gradient_history())
+        self._started: list[Tensor] = []
+        self._applied_weight = 1.0
+        self._loss: Tensor | None = None
+        self._members: Members | None = None
+        self._membership = ctx.membership(self)
+        self._forward_hook = None
+        if not self._members_can_change:
+            self._members = self._membership.start_round()
+        elif overlap and self._is_user_loop:
+            self._forward_hook = loop.model.register_forward_pre_hook(_BeforeForward(self))
+
+    def replace_buckets(self, layouts: Sequence[BucketLayout]) -> None:
+        """Use new buckets from the next backward pass on. Each parameter keeps its residuals."""
+        super().replace_buckets(layouts)
+        history = {}
+        if self._layouts:
+            history = self._history_by_parameter()
+            self._reducer.close()
+        self._layouts = layouts
+        specs = bucket_specs(layouts)
+        momentum = self._moved_momentum.factor if self._moved_momentum else None
+        self._reducer = Reducer(
+            self._parts, self._ctx, specs, background=False, overlap=self._overlap, momentum=momentum
+        )
+        self._momentum = None
+        if self._compresses_momentum:
+            self._momentum = CompressedMomentum(specs, self._loop.optimizer)
+        self.exchange = _ExchangeState(self._reducer, self._momentum, is_saved=not self._parts.is_lossless)
+        for parameter, tensors in self._history_by_parameter().items():
+            for tensor, earlier in zip(tensors, history.get(parameter, ()), strict=False):
+                tensor.copy_(earlier)
+
+    def _history_by_parameter(self) -> dict[nn.Parameter, list[Tensor]]:
+        history: dict[nn.Parameter, list[Tensor]] = {}
+        for index, layout in enumerate(self._layouts):
+            flats = self._reducer.bucket_residuals(index)
+            if self._momentum is not None:
+                flats += [self._momentum.velocities[index], self._momentum.sums[index]]
+            for flat in flats:
+                parts = flat.split([parameter.numel() for parameter in layout.parameters])
+                for parameter, part in zip(layout.parameters, parts, strict=True):
+                    history.setdefault(parameter, []).append(part)
+        return history
+
+    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+        # A collective outside of the round would wait for a lost worker.
+        return None if self._members_can_change else ctx.workers
+
+    def before_forward(self) -> None:
+        if self._members is None:
+            self._members = self._membership.start_round()
+
+    def observe(self, loss: Tensor) -> None:
+        self._loss = loss.detach()
+
+    def skip_step(self, optimizer_step: Callable[[], Any]) -> None:
+        self.before_forward()
+        super()._begin_sync()
+        self._applied_weight = 1.0
+        self._weight = 0.0
+        self._loss = torch.zeros(())
+        self.after_backward()
+        optimizer_step()
+
+    def _begin_sync(self) -> None:
+        super()._begin_sync()
+        self._applied_weight = 1.0
+        if self.needs_own_weight and isinstance(self._loop, TaskLoop):
+            self._applied_weight, items_per_sample = self._loop.loss_weight()
+            self._weight *= self._applied_weight * items_per_sample
+
+    @torch.no_grad()
+    def _start_bucket(self, bucket: Bucket) -> None:
+        index = len(self._started)
+        self._started.append(bucket.flat)
+        if self._momentum is not None:
+            self._momentum.apply(index, bucket.flat)
+        if self._members is not None:  # Otherwise the loop has bypassed the model's forward, and no round is open.
+            self._start_reduction(index, self._members)
+
+    def _start_reduction(self, index: int, members: Members) -> None:
+        weight = 0.0 if members.rejoined else self._weight
+        self._reducer.start(index, self._started[index], weight, members, applied_weight=self._applied_weight)
+
+    @torch.no_grad()
+    def after_backward(self) -> None:
+        if not self._sync_started:
+            self._begin_sync()
+        self._buckets.flush()
+        self._sync_started = False
+        if self._members_can_change:
+            self._complete_among_remaining_members()
+        else:
+            assert self._members is not None, "fixed members have one endless round"
+            self._wait(self._members)
+
+        if self._momentum is not None:
+            for index, flat in enumerate(self._started):
+                self._momentum.undo(index, flat)
+        self._started.clear()
+        if self._moved_momentum is not None:
+            self._moved_momentum.check_unchanged()
+        if self._is_user_loop:  # a task removes overflows before the exchange
+            self._clear_history_after_overflow()
+
+    def _wait(self, members: Members) -> None:
+        self._reducer.wait()
+        if self._skip_unused:
+            self._buckets.clear_globally_unused(members.group)
+
+    def _complete_among_remaining_members(self) -> None:
+        members = self._members
+        self._members = None
+        has_rejoined = False
+        while True:
+            if members is None:
+                members = self._membership.start_round()
+                if has_rejoined:  # The gradients are as stale in a repeated round.
+                    self._weight = 0.0
+                for index in range(len(self._started)):
+                    self._start_reduction(index, members)
+            has_rejoined = has_rejoined or members.rejoined
+            try:
+                self._wait(members)
+                if isinstance(self._loop, TaskLoop) and self._loss is not None:
+                    self._loop.agree_on_overflow(self._loss, members.group)
+                succeeded = True
+            except RuntimeError:
+                succeeded = False
+            if self._membership.finish_round(succeeded):
+                self._reducer.commit_round()
+                return
+            self._reducer.undo_round()
+            members = None
+
+    def shared_state_dict(self) -> dict[str, Any]:
+        """See `SharedState`."""
+        return {
+            "model": dict(self._loop.model.state_dict()),
+            "optimizer": _optimizer_state_as_lists(self._loop.optimizer),
+            "codec": self._reducer.shared_state_dict(),
+            "momentum": self._momentum.sums if self._momentum else [],
+        }
+
+    @torch.no_grad()
+    def load_shared_state_dict(self, state: dict[str, Any]) -> None:
+        self._loop.model.load_state_dict(state["model"])
+        _load_optimizer_state_from_lists(self._loop.optimizer, state["optimizer"])
+        self._reducer.load_shared_state_dict(state["codec"])
+        self._reducer.clear_residuals()  # They belong to older weights.
+        if self._momentum is not None:
+            self._momentum.rejoin(state["momentum"])
+
+    def close(self) -> None:
+        self._reducer.close()
+        if self._forward_hook is not None:
+            self._forward_hook.remove()
+        if self._moved_momentum is not None:
+            self._moved_momentum.restore()
+
+
+class _ExchangeState(BucketExchange):
+    """The state of a reducer and of the momenta that pass through it.
+
+    Args:
+        is_saved: False if nothing depends on earlier steps. Checkpoints then suit every layout.
+    """
+
+    def __init__(self, reducer: Reducer, momentum: CompressedMomentum | None, *, is_saved: bool) -> None:
+        self._reducer = reducer
+        self._velocities = momentum.velocities if momentum else []
+        self._sums = momentum.sums if momentum else []
+        self._is_saved = is_saved
+
+    def gradient_history(self) -> list[Tensor]:
+        return [*self._reducer.residuals(), *self._velocities, *self._sums]
+
+    def state_dict(self) -> dict[str, Any]:
+        if not self._is_saved:
+            return {}
+        state = self._reducer.state_dict()
+        # Like residuals, velocities must keep their sum when the number of workers changes.
+        state["residuals"] = {"reducer": state["residuals"], "velocities": self._velocities}
+        state["sums"] = self._sums
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if not self._is_saved:
+            return
+        residuals = state["residuals"]
+        self._reducer.load_state_dict({**state, "residuals": residuals["reducer"]})
+        for tensor, saved in zip(self._velocities + self._sums, residuals["velocities"] + state["sums"], strict=True):
+            tensor.copy_(saved)
+
+
+class _BeforeForward:
+    """A forward pre-hook that opens the round in a user's loop, so that the exchange can overlap with backward."""
+
+    def __init__(self, hooks: DDPHooks | None = None) -> None:
+        self._hooks = hooks
+
+    def __call__(self, module: nn.Module, inputs: object) -> None:
+        if self._hooks is not None and module.training and torch.is_grad_enabled():
+            self._hooks.before_forward()
+
+    def __reduce__(self) -> tuple[Callable[[], _BeforeForward], tuple[()]]:
+        return _BeforeForward, ()  # A copy of the model, such as a moving average, opens no rounds.
+
+
+def _optimizer_state_as_lists(optimizer: Optimizer) -> dict[str, Any]:
+    """Return an optimizer's state without integer keys and tuples, which JSON lacks."""
+    saved = optimizer.state_dict()
+    groups = []
+    for group in saved["param_groups"]:
+        groups.append({key: list(value) if isinstance(value, tuple) else value for key, value in group.items()})
+    return {"state": {str(index): state for index, state in saved["state"].items()}, "param_groups": groups}
+
+
+def _load_optimizer_state_from_lists(optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    groups = []
+    saved_groups = on_devices_of(optimizer.param_groups, saved["param_groups"])  # a learning rate may be a tensor
+    for own, group in zip(optimizer.param_groups, saved_groups, strict=True):
+        groups.append({key: tuple(value) if isinstance(own.get(key), tuple) else value for key, value in group.items()})
+    state = {int(index): values for index, values in saved["state"].items()}
+    optimizer.load_state_dict({"state": state, "param_groups": groups})

@@ -1,0 +1,131 @@
+"""Momentum correction: each worker applies SGD's momentum before it compresses, so that late values get it too."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+from torch.optim import SGD, Optimizer
+
+from geartrain.comm.codecs.base import BucketSpec, at_least_fp32
+from geartrain.common.errors import IncompatibleComponents
+from geartrain.simulator.capture.op_cost import record_op_costs
+from geartrain.simulator.compute.models import ComputeTimeFn
+from geartrain.simulator.costs.bucket import BucketCost
+from geartrain.training.core.hyperparameters import sgd_momentum
+
+
+class CompressedMomentum:
+    """Compresses each worker's momentum instead of its gradient, without changing the optimizer.
+
+        v_i <- m v_i + g_i,   s <- sum_i compress(v_i),   the optimizer receives  s - m s_previous
+
+    SGD's own recursion turns that difference back into s. Setting its momentum to zero instead would weaken weight
+    decay by 1 - m, and rule out Nesterov's form and schedules. Without compression error the difference is the
+    gradient, for any m.
+
+    Source: momentum before error feedback is from Zheng, Huang and Kwok, 2019 (arXiv 1905.10936), recalled.
+
+    Attributes:
+        velocities, sums: v_i and s of each bucket.
+    """
+
+    def __init__(self, specs: Sequence[BucketSpec], optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        self.velocities = [_zeros(spec) for spec in specs]
+        self.sums = [_zeros(spec) for spec in specs]
+
+    @staticmethod
+    def check_optimizer(optimizer: Optimizer) -> None:
+        """Raise `IncompatibleComponents` unless the optimizer is SGD with momentum."""
+        if not sgd_momentum(optimizer):
+            raise _unsupported_optimizer_error(optimizer, "torch.optim.SGD with momentum")
+
+    def apply(self, index: int, flat: Tensor) -> None:
+        """Replace the gradients of a bucket with their velocity."""
+        _apply_momentum(flat, self.velocities[index], sgd_momentum(self._optimizer))
+
+    def undo(self, index: int, flat: Tensor) -> None:
+        """Replace the summed velocities of a bucket with what the optimizer receives."""
+        _undo_momentum(flat, self.sums[index], sgd_momentum(self._optimizer))
+
+    def rejoin(self, sums: Sequence[Tensor]) -> None:
+        """Continue from the members' sums, to which this worker's velocities have not contributed."""
+        for velocity, own_sum, shared_sum in zip(self.velocities, self.sums, sums, strict=True):
+            velocity.zero_()
+            own_sum.copy_(shared_sum)
+
+
+class MovedMomentum:
+    """Takes the momentum out of SGD until `restore`, for sparse codecs, whose `ErrorFeedback` applies and masks it.
+
+    Attributes:
+        factor: The optimizer's momentum.
+
+    Raises:
+        IncompatibleComponents: Unless the optimizer is plain SGD with one momentum.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        momenta = {float(group.get("momentum") or 0.0) for group in optimizer.param_groups}
+        self.factor = min(momenta)
+        has_one_momentum = len(momenta) == 1 and 0 < self.factor < 1
+        is_variant = any(group.get("nesterov") or group.get("dampening") for group in optimizer.param_groups)
+        if not isinstance(optimizer, SGD) or not has_one_momentum or is_variant:
+            raise _unsupported_optimizer_error(
+                optimizer, "torch.optim.SGD with one momentum in (0, 1), without nesterov and dampening"
+            )
+        self._optimizer = optimizer
+        for group in optimizer.param_groups:
+            group["momentum"] = 0.0
+
+    def check_unchanged(self) -> None:
+        """Raise `IncompatibleComponents` if the optimizer has momentum again."""
+        if any(group["momentum"] for group in self._optimizer.param_groups):
+            raise IncompatibleComponents(
+                "the optimizer's momentum was set during training, so momentum correction would apply it twice.\n"
+                "  use: a constant momentum, as with cycle_momentum=False in OneCycleLR; or momentum_correction=false"
+            )
+
+    def restore(self) -> None:
+        # `load_state_dict` replaces the groups, so they cannot be kept from the constructor.
+        for group in self._optimizer.param_groups:
+            group["momentum"] = self.factor
+
+
+def add_momentum_cost(cost: BucketCost, spec: BucketSpec, estimate_time: ComputeTimeFn) -> BucketCost:
+    """Return `cost` with the time and memory that `CompressedMomentum` adds to a bucket on the meta device."""
+    flat = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
+    state = _zeros(spec)
+    apply_time = estimate_time(record_op_costs(lambda: _apply_momentum(flat, state, 0.0)))
+    undo_time = estimate_time(record_op_costs(lambda: _undo_momentum(flat, state, 0.0)))
+    cost = replace(
+        cost, decode_time=cost.decode_time + undo_time, residual_bytes=cost.residual_bytes + 2 * state.nbytes
+    )
+    if cost.scale_time is None:
+        return replace(cost, encode_time=cost.encode_time + apply_time)
+    return replace(cost, scale_time=cost.scale_time + apply_time)
+
+
+def _zeros(spec: BucketSpec) -> Tensor:
+    return torch.zeros(spec.numel, dtype=at_least_fp32(spec.dtype), device=spec.device)
+
+
+def _apply_momentum(flat: Tensor, velocity: Tensor, momentum: float) -> None:
+    torch.add(flat, velocity, alpha=momentum, out=velocity)
+    flat.copy_(velocity)
+
+
+def _undo_momentum(flat: Tensor, previous_sum: Tensor, momentum: float) -> None:
+    flat.sub_(previous_sum, alpha=momentum)
+    previous_sum.mul_(momentum).add_(flat)  # what `flat` held before, without a temporary
+
+
+def _unsupported_optimizer_error(optimizer: Optimizer, expected: str) -> IncompatibleComponents:
+    return IncompatibleComponents(
+        "momentum correction applies the optimizer's momentum before compression, "
+        f"which is not possible with this optimizer ({type(optimizer).__name__}).\n"
+        f"  use: {expected}; or momentum_correction=false"
+    )

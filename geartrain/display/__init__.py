@@ -1,1 +1,0 @@
-"""Tables, charts, progress bars and page rendering, which all results share."""

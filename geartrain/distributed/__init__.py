@@ -1,1 +1,0 @@
-"""Building blocks for strategies: collectives, compression, averaging, servers and parallelism."""

@@ -1,1 +1,0 @@
-"""Layouts, schedules and workers for FSDP, tensor parallelism and pipeline parallelism."""

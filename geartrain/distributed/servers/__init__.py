@@ -1,1 +1,0 @@
-"""Synchronous and asynchronous parameter servers."""

@@ -1,1 +1,0 @@
-"""Engines that run a function on every rank of a real, emulated or simulated cluster."""

@@ -1,1 +1,0 @@
-"""Descriptions of clusters and workloads, and their cost models. Only `capture` imports PyTorch."""

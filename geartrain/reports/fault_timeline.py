@@ -1,0 +1,99 @@
+"""Timeline of an entire run with its injected faults, lost work and restarts."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from geartrain.common.units import format_time
+from geartrain.reports.timeline import (
+    RunTimeline,
+    TimelineInterval,
+    TimelineRow,
+    rank_names,
+    select_ranks_to_display,
+    timeline_view,
+)
+from geartrain.reports.views import FigureView
+from geartrain.training.results.loader import JsonObject, read_step_records
+from geartrain.training.results.run_result import RunResult
+
+_MAX_LISTED_RESTARTS = 12
+_MAX_STEP_GAP_SECONDS = 1e-9  # seconds; steps that are closer than this count as back to back
+_LEGEND = {"compute": "training", "wait": "lost work or restart", "background": "injected fault"}
+
+
+def fault_figure(run: RunResult) -> FigureView | None:
+    """Return the timeline of a run's faults and restarts, or None if it had neither."""
+    faults = run.events
+    restarts = run.restarts
+    if not faults and not restarts:
+        return None
+    run_end = max((rank["time"] for rank in run.ranks), default=0.0)
+    steps_by_rank = defaultdict(list)
+    for step in read_step_records(run):
+        steps_by_rank[step.get("rank")].append(step)
+    names = rank_names(run.ranks)
+    rows = [
+        TimelineRow(
+            names[rank],
+            main=[*_training_intervals(steps_by_rank[rank]), *_downtime_intervals(restarts)],
+            background=[_fault_interval(fault, run_end) for fault in faults if rank in fault["ranks"]],
+        )
+        for rank in select_ranks_to_display(run.ranks)
+    ]
+    timeline = RunTimeline(0, max(1, round(run_end * 1e9)), rows, "the whole run")
+    return FigureView(
+        "Faults and restarts",
+        "Thick band: training, dotted where it was stalled or lost. Thin band: faults of the node or its link. "
+        "Hover over an interval for its name.",
+        timeline=timeline_view(timeline, _LEGEND),
+        notes=_describe_restarts(restarts),
+        width="wide",
+    )
+
+
+def _fault_interval(fault: JsonObject, run_end: float) -> TimelineInterval:
+    """Return the interval of a fault. A fault without an end time lasts until the end of the run."""
+    end = run_end if fault.get("end") is None else min(float(fault["end"]), run_end)
+    return _interval_from_seconds(float(fault["begin"]), end, "background", f"{fault['where']}: {fault['what']}")
+
+
+def _training_intervals(steps: Sequence[JsonObject]) -> Iterator[TimelineInterval]:
+    """Yield one timeline bar for each stretch of training steps that ran without a pause."""
+    sequences: list[list[JsonObject]] = []
+    for step in sorted(steps, key=lambda step: float(step["begin"])):
+        if not sequences or step["begin"] > sequences[-1][-1]["end"] + _MAX_STEP_GAP_SECONDS:
+            sequences.append([])
+        sequences[-1].append(step)
+    for sequence in sequences:
+        first = sequence[0]
+        last = sequence[-1]
+        tooltip = f"step {first['step']}" if first is last else f"steps {first['step']} to {last['step']}"
+        yield _interval_from_seconds(first["begin"], last["end"], "compute", tooltip)
+
+
+def _downtime_intervals(restarts: Sequence[JsonObject]) -> Iterator[TimelineInterval]:
+    for restart in restarts:
+        time = restart["time"]
+        reason = restart["why"]
+        if restart["lost_work"] > 0:
+            yield _interval_from_seconds(time - restart["lost_work"], time, "wait", f"lost work: {reason}")
+        if restart["resumed"] > time:
+            yield _interval_from_seconds(time, restart["resumed"], "wait", f"restart: {reason}")
+
+
+def _interval_from_seconds(begin: float, end: float, kind: str, tooltip: str) -> TimelineInterval:
+    return TimelineInterval(round(begin * 1e9), max(1, round((end - begin) * 1e9)), kind, tooltip)
+
+
+def _describe_restarts(restarts: Sequence[JsonObject]) -> list[str]:
+    lines = [
+        f"{format_time(restart['time'])}: {restart['why']}; {restart['workers']} worker(s) resumed at step "
+        f"{restart['step']} after {format_time(restart['resumed'] - restart['time'])}"
+        + (f", {format_time(restart['lost_work'])} of training were lost" if restart["lost_work"] > 0 else "")
+        for restart in restarts[:_MAX_LISTED_RESTARTS]
+    ]
+    if len(restarts) > _MAX_LISTED_RESTARTS:
+        lines.append(f"and {len(restarts) - _MAX_LISTED_RESTARTS} more restarts")
+    return lines

@@ -1,0 +1,278 @@
+"""Groups comparable runs, averages them over seeds, and selects each strategy's best learning rate and batch size."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from statistics import fmean, stdev
+from typing import Literal, get_args
+
+from geartrain.common.metric_names import is_lower_better
+from geartrain.common.number_format import format_mean_and_std
+from geartrain.common.table_format import format_table_time
+from geartrain.training.results.run_result import RunResult
+
+Quantity = Literal["step_time", "final_loss", "metric", "evaluation_loss", "time_to_target", "steps_to_target"]
+
+_STEP_MEANS = (
+    "measured_samples",
+    "step_time",
+    "compute",
+    "exposed_communication",
+    "wait",
+    "codec",
+    "communication",
+    "hidden_communication",
+    "bytes_sent_per_rank",
+    "messages",
+    "max_bytes_sent",
+)
+
+_NUM_LAST_LOSSES = 10
+"""Number of final training losses whose mean decides between learning rates if nothing else does."""
+
+
+@dataclass(frozen=True)
+class SeedStatistics:
+    """The mean of a quantity over seeds, and its sample standard deviation (None for a single seed)."""
+
+    mean: float
+    std: float | None
+
+    def format(self, format_value: Callable[[float], str]) -> str:
+        """Return the statistics as text, like "1.20 +/- 0.03 s"."""
+        return format_mean_and_std(self.mean, self.std, format_value)
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The runs that differ only in their seed: one strategy, learning rate, batch size and number of workers."""
+
+    runs: tuple[RunResult, ...]
+
+    @property
+    def strategy(self) -> str:
+        return self.runs[0].strategy
+
+    @property
+    def workers(self) -> int:
+        return self.runs[0].workers
+
+    @property
+    def batch(self) -> int:
+        return self.runs[0].batch
+
+    @property
+    def lr_scale(self) -> float | None:
+        return self.runs[0].lr_scale
+
+    @property
+    def description(self) -> str:
+        """`RunResult.description` without the seed."""
+        return self.runs[0].replace(seed_varies=False).description
+
+    @property
+    def succeeded(self) -> bool:
+        return not any(run.error for run in self.runs)
+
+    @property
+    def meets_target_at_once(self) -> bool:
+        """Whether a seed's first evaluation met the target, which makes the mean time to it only an upper bound."""
+        return any(run.meets_target_at_once for run in self.runs)
+
+    @property
+    def least_time_to_target(self) -> float:
+        """The mean time to target or, if a seed ended before that, the time that the mean is known to exceed."""
+        return fmean(run.least_time_to_target for run in self.runs)
+
+    @property
+    def may_reach_target_later(self) -> bool:
+        """Whether some seeds have missed the target, and all of these might have reached it had they gone on."""
+        missed = [run for run in self.runs if run.time_to_target is None]
+        return bool(missed) and all(run.may_reach_target_later for run in missed)
+
+    @property
+    def ignores_seed(self) -> bool:
+        """Whether several seeds gave the same training, as when the task sets a seed of its own."""
+        first, *others = self.runs
+        return bool(others and first.losses) and all(run.losses == first.losses for run in others)
+
+    def statistics(self, quantity: Quantity) -> SeedStatistics | None:
+        """Return the mean and the deviation of `quantity` over the seeds.
+
+        Returns None if any seed failed or has no value, because a mean over the others would flatter the strategy.
+        """
+        values = []
+        for run in self.runs:
+            value = getattr(run, quantity)
+            if run.error or value is None or not math.isfinite(value):
+                return None
+            values.append(value)
+        std = stdev(values) if len(values) > 1 else None
+        return SeedStatistics(fmean(values), std)
+
+    def mean_run(self) -> RunResult:
+        """Return the first run, with the step times and the traffic averaged over the seeds."""
+        first = self.runs[0].replace(seed_varies=False)
+        if any(run.step_time is None for run in self.runs):
+            return first.replace(step_time=None, timed_steps=0)
+        means = {}
+        for name in _STEP_MEANS:
+            means[name] = fmean(getattr(run, name) for run in self.runs)
+        return first.replace(timed_steps=min(run.timed_steps for run in self.runs), **means)
+
+    def record(self) -> dict[str, float | None]:
+        """Return the mean and the standard deviation of each quantity, with keys like `step_time_mean`."""
+        values = {}
+        for quantity in get_args(Quantity):
+            statistics = self.statistics(quantity)
+            values[f"{quantity}_mean"] = statistics.mean if statistics else None
+            values[f"{quantity}_std"] = statistics.std if statistics else None
+        return values
+
+
+@dataclass(frozen=True)
+class RunGroup:
+    """Runs that are comparable because they share the task or workload, the cluster, the engine and the target.
+
+    Attributes:
+        title: What tells the group from the others; empty if there are none.
+    """
+
+    title: str
+    runs: Sequence[RunResult]
+
+
+def format_time_to_target(runs: Sequence[RunResult]) -> str | None:
+    """Return the time to target of one or more seeds for a table, or None if one has none. A bound starts with "<"."""
+    times = [run.time_to_target for run in runs if run.time_to_target is not None]
+    if len(times) < len(runs):
+        return None
+    std = stdev(times) if len(times) > 1 else None
+    text = format_mean_and_std(fmean(times), std, format_table_time)
+    if any(run.meets_target_at_once for run in runs):
+        return f"<{text}"
+    return text
+
+
+def describe_time_to_target(runs: Sequence[RunResult]) -> str:
+    """Return `format_time_to_target`, or else how many seeds reached the target, or how long they trained in vain."""
+    trial = Trial(tuple(runs))
+    time = format_time_to_target(runs)
+    if time and (trial.succeeded or len(runs) == 1):
+        return time
+    num_reached = sum(run.time_to_target is not None for run in runs)
+    if num_reached:
+        return f"only {num_reached} of {len(runs)} seeds"
+    if not trial.succeeded:
+        return "not reached"
+    if runs[0].training_time is None:  # one worker's step was only timed
+        return "-"
+    return f"more than {format_table_time(trial.least_time_to_target)}"
+
+
+def group_runs(runs: Sequence[RunResult]) -> list[RunGroup]:
+    """Group the comparable runs, in order of first appearance."""
+    groups: dict[tuple[str, ...], list[RunResult]] = {}
+    for run in runs:
+        groups.setdefault((run.subject, run.cluster, run.engine, _describe_target(run)), []).append(run)
+    varies = [len(set(values)) > 1 for values in zip(*groups, strict=True)]
+    titled = []
+    for key, members in groups.items():
+        parts = [part for part, differs in zip(key, varies, strict=True) if differs and part]
+        titled.append(RunGroup(", ".join(parts), members))
+    return titled
+
+
+def _describe_target(run: RunResult) -> str:
+    parts = []
+    if run.target_loss is not None:
+        parts.append(f"target loss {run.target_loss}")
+    if run.target_metric is not None:
+        parts.append(f"target metric {run.target_metric}")
+    return ", ".join(parts)
+
+
+def tuning_searches(runs: Sequence[RunResult]) -> list[list[Trial]]:
+    """Return, for each strategy, cluster and number of workers, one trial per learning rate and tuned batch size."""
+    searches: dict[tuple[object, ...], dict[tuple[int, float | None], list[RunResult]]] = {}
+    seen = Counter[tuple[object, ...]]()
+    for run in runs:
+        fixed_batch = None if run.batch_varies else run.batch
+        setup = (run.subject, run.cluster, run.engine, run.strategy, run.workers, fixed_batch)
+        setting = (run.batch, run.lr_scale)
+        # Merged folders may repeat a run. The repetition is not another seed, so it gets a trial of its own.
+        repetition = seen[setup, setting, run.seed]
+        seen[setup, setting, run.seed] += 1
+        runs_by_setting = searches.setdefault((setup, repetition), {})
+        runs_by_setting.setdefault(setting, []).append(run)
+    trials = []
+    for runs_by_setting in searches.values():
+        trials.append([Trial(tuple(seeds)) for seeds in runs_by_setting.values()])
+    return trials
+
+
+def best_trial(search: Sequence[Trial]) -> Trial:
+    """Return the trial with the best learning rate and batch size.
+
+    Fitting in memory decides, then the mean time to target, the main metric, and the last training losses.
+    """
+    return min(search, key=_badness)
+
+
+def next_lr_scale(search: Sequence[Trial]) -> float | None:
+    """Return the scale that would extend a learning-rate search, or None unless its best scale is at an edge.
+
+    The new scale continues the ratio between the edge and its neighbor. If every run diverged, it is a lower one.
+    Only the trials with the best batch size count.
+    """
+    best = best_trial(search)
+    scales = sorted(trial.lr_scale for trial in search if trial.lr_scale is not None and trial.batch == best.batch)
+    if len(scales) < 2:
+        return None
+    best_scale = best.lr_scale
+    if not best.succeeded:
+        if not all(run.diverged for run in best.runs if run.error):
+            return None
+        best_scale = scales[0]
+    if best_scale == scales[0]:
+        edge, neighbor = scales[:2]
+    elif best_scale == scales[-1]:
+        neighbor, edge = scales[-2:]
+    else:
+        return None
+    scale = edge * edge / neighbor
+    rounded = float(f"{scale:.2g}")
+    if math.isclose(rounded, scale, abs_tol=abs(scale - edge) / 4):
+        return rounded
+    return scale
+
+
+def best_trials(runs: Sequence[RunResult]) -> list[Trial]:
+    """Return the trial with the best learning rate and batch size for each strategy, cluster and number of workers."""
+    return [best_trial(search) for search in tuning_searches(runs)]
+
+
+def _badness(trial: Trial) -> tuple[float, ...]:
+    time = trial.statistics("time_to_target")
+    metric = trial.statistics("metric")
+    first = trial.runs[0]
+    if metric is None:
+        metric_cost = math.inf
+    elif is_lower_better(first.metric_name or "", first.lower_is_better):
+        metric_cost = metric.mean
+    else:
+        metric_cost = -metric.mean
+    last_losses = []
+    for run in trial.runs:
+        last_losses += list(run.losses.values())[-_NUM_LAST_LOSSES:]
+    return (
+        not trial.succeeded,
+        -len(trial.runs),  # an interrupted search leaves a trial with fewer seeds
+        first.memory_shortage is not None,
+        time.mean if time else math.inf,
+        metric_cost,
+        sum(last_losses) / len(last_losses) if last_losses else math.inf,
+    )

@@ -1,1 +1,0 @@
-"""The results of training runs: their files, verdicts, figures, pages and trackers."""

@@ -1,0 +1,1 @@
+"""Launchers, the real engine and elastic jobs."""

@@ -1,0 +1,70 @@
+"""The `Engine` interface, which runs a function on every rank of a cluster and returns the ranks' logs."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.simulator.cluster.injected_faults import FaultKind
+from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.training.core.context import Context
+from geartrain.training.trace.rank_log import RunRecord
+
+
+class Engine(ABC):
+    """Base class for engines that run a function on every rank of a cluster.
+
+    Attributes:
+        name: Name on the command line.
+        capabilities: Subset of "real_time", "virtual_time", "meta" (meta tensors) and "gpu".
+    """
+
+    name: ClassVar[str]
+    capabilities: ClassVar[frozenset[str]]
+
+    @abstractmethod
+    def run(
+        self,
+        main: Callable[[Context], Any],
+        cluster: Cluster,
+        *,
+        workers: int,
+        services: Sequence[ServicePlacement] = (),
+        seed: int = 0,
+        meta: bool = False,
+    ) -> RunRecord:
+        """Run `main(ctx)` on every worker and non-training rank, such as a parameter server, and return their logs.
+
+        Raises RankFailed, DeadlockError, CollectiveMismatch; on Ctrl-C the record so far comes back with `interrupted`
+        set.
+        """
+
+
+_SUPPORTED_FAULTS_BY_ENGINE: dict[str, frozenset[FaultKind]] = {
+    "real": frozenset(),
+    "emulated": frozenset({"slows", "down", "bandwidth"}),
+}
+"""Fault kinds that each real-time engine can inject. The simulated engine supports all."""
+
+
+def check_faults_supported(cluster: Cluster, engine: str) -> None:
+    """Raise `ConfigurationError` if the cluster schedules faults that `engine` cannot inject."""
+    supported = _SUPPORTED_FAULTS_BY_ENGINE.get(engine)
+    unsupported = [event for event in cluster.events if supported is not None and event.action.kind not in supported]
+    if unsupported:
+        actions = " and ".join(dict.fromkeys(f'"{event.action}"' for event in unsupported))
+        hint = f" (only {', '.join(sorted(supported))})" if supported else ""
+        raise ConfigurationError(
+            "cluster {!r} has injected faults ([[events]]), {}, "
+            "which engine {} does not support{}; the simulated one does.\n"
+            "  use {} or `geartrain simulate`, or remove the events from the cluster file",
+            cluster.name,
+            actions,
+            engine,
+            hint,
+            Option("engine", "simulated"),
+        )

@@ -1,0 +1,64 @@
+"""Implements `geartrain.init`, which gives a user's script its `Context`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+from geartrain.runtime.real.script_context import script_context
+from geartrain.training.core.context import Context
+from geartrain.training.core.quorum import Quorum
+
+_context_provider: Callable[[], Context | None] | None = None
+_lighthouse: str | None = None
+
+
+def set_context_provider(provider: Callable[[], Context | None]) -> None:
+    """Make `init` ask `provider` first. For a process that is a simulated rank, and has no real process group."""
+    global _context_provider
+    _context_provider = provider
+
+
+def init(*, lighthouse: str | None = None) -> Context:
+    """Initialize distributed training in your own script and return this rank's `Context`.
+
+    Under torchrun, srun, mpirun, Ray Train, a PyTorchJob or `geartrain run`, the context covers all launched processes
+    and uses the backend of the default process group. If the script has not created that group, it is created here:
+    with NCCL if each rank has its own CUDA device, otherwise with Gloo. A line on stderr reports the detected setup.
+    Under `geartrain simulate`, this returns the simulated rank's context. Without a launcher, the world size is 1.
+
+    All ranks must call this at the same point, because it creates a process group. Later calls return the same context
+    until the default group changes.
+
+    Args:
+        lighthouse: HOST:PORT of torchft's lighthouse. This launch is then one host of a job whose hosts may come and
+            go. The context covers only this host, and a strategy that is attached to it exchanges with all.
+
+    Example:
+        ctx = geartrain.init()
+        print(ctx.rank, ctx.num_workers, ctx.device)
+    """
+    global _lighthouse
+    ctx = _current_simulated_rank_context() or script_context()
+    lighthouse = lighthouse or _lighthouse  # also for a new context, after a library has replaced the default group
+    if lighthouse is not None and ctx.quorum is None:
+        ctx.join_quorum(lighthouse)
+        _lighthouse = lighthouse
+    return ctx
+
+
+def script_quorum() -> Quorum | None:
+    """Return the quorum that the script has joined with `init`. If it has not, this initializes nothing."""
+    return None if _lighthouse is None else init().quorum
+
+
+def _current_simulated_rank_context() -> Context | None:
+    if "geartrain.simulator.simulated" not in sys.modules:  # always imported in a simulation
+        return None
+    from geartrain.simulator.simulated.discrete_event.scheduler import current_sim_thread
+
+    sim_thread = current_sim_thread()
+    if sim_thread is not None:  # a simulated rank thread, which already has a context
+        context: Context = sim_thread.state.rank.context
+        return context
+    return None if _context_provider is None else _context_provider()

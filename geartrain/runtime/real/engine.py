@@ -1,0 +1,188 @@
+"""Runs per-rank functions as real processes and records their communication."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from typing import Any, ClassVar, Literal
+
+import torch
+from torch.distributed.rendezvous import rendezvous
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.resource_limits import check_int_range
+from geartrain.runtime.base import Engine, check_faults_supported
+from geartrain.runtime.elastic import DEFAULT_CHECKPOINT_INTERVAL, with_checkpoints
+from geartrain.runtime.launch.host_discovery import assign_devices
+from geartrain.runtime.launch.launch import current_launch
+from geartrain.runtime.launch.local_launcher import launch
+from geartrain.runtime.launch.loopback import patch_tcp_store
+from geartrain.runtime.launch.rank_process import RankProcess
+from geartrain.runtime.launch.resume import with_resume_from_checkpoint
+from geartrain.runtime.launch.torch_settings import TorchSettings, threads_per_rank
+from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
+from geartrain.runtime.real.in_process import run_in_process
+from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.training.core.context import Context
+from geartrain.training.requests import saves_on_preemption
+from geartrain.training.trace.rank_log import RunRecord
+from geartrain.training.trainer import Trainer
+
+DeviceType = Literal["cpu", "cuda"]
+
+
+class RealEngine(Engine):
+    """Runs ranks as processes on this host, with the caller's PyTorch settings and an equal share of its cores.
+
+    A lone rank runs in the calling process, unless it may have to be restarted.
+
+    Args:
+        device: Device type. Defaults to CUDA if every worker can have a device, and to the CPU otherwise.
+        timeout: Seconds without progress on any rank before raising `DeadlockError`.
+        max_restarts: Limit on restarts of all ranks after a failure, as in torchrun. A `Trainer` resumes from its last
+            checkpoint, and other programs start over. See `RunRecord.restarts`.
+        isolated: Give every rank a new process and one thread, for measurements that must not depend on the caller.
+
+    Example:
+        record = RealEngine().run(main, load_cluster("ethernet-1g"), workers=2)
+    """
+
+    name: ClassVar[str] = "real"
+    capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "gpu"})
+
+    def __init__(
+        self,
+        device: DeviceType | None = None,
+        timeout: float = DEFAULT_TIMEOUT,
+        max_restarts: int = 0,
+        isolated: bool = False,
+    ) -> None:
+        check_int_range("max_restarts", max_restarts, minimum=0)
+        self.isolated = isolated
+        self.device = device
+        self.timeout = timeout
+        self.max_restarts = max_restarts
+
+    def run(
+        self,
+        main: Callable[[Context], Any],
+        cluster: Cluster,
+        *,
+        workers: int,
+        services: Sequence[ServicePlacement] = (),
+        seed: int = 0,
+        meta: bool = False,
+    ) -> RunRecord:
+        """Run `main` in real time. `cluster` determines only which ranks share a node."""
+        if meta:
+            raise ConfigurationError(
+                "the real engine needs real tensors and cannot run with meta=True; use the simulated engine for that"
+            )
+        check_faults_supported(cluster, self.name)
+        if self.max_restarts and isinstance(main, Trainer):
+            with with_checkpoints(main, DEFAULT_CHECKPOINT_INTERVAL) as main:
+                return self._run(main, Placement(cluster, workers, services), seed)
+        return self._run(main, Placement(cluster, workers, services), seed)
+
+    def _run(self, main: Callable[[Context], Any], placement: Placement, seed: int) -> RunRecord:
+        workers = placement.num_workers
+        size = placement.num_ranks
+        devices = assign_devices(workers, (0,) * size, [_visible_devices()] * size)
+        layout = RankLayout(
+            roles=tuple(placement.role(rank) for rank in range(size)),
+            nodes=placement.nodes,
+            devices=self._select_devices(devices, workers),
+            seed=seed,
+            timeout=self.timeout,
+            on_local_cluster=placement.cluster.name == LOCAL_CLUSTER_NAME,
+        )
+        if size == 1 and not (self.max_restarts or self.isolated):
+            return run_in_process(main, layout)
+        return launch(
+            FunctionProgram(main, layout),
+            layout.roles,
+            timeout=self.timeout,
+            max_restarts=self.max_restarts,
+            # Servers mostly wait. Counting them would change the workers' rounding and speed between strategies.
+            num_threads=1 if self.isolated else threads_per_rank(workers),
+            settings=TorchSettings.capture(),
+            preemptible=saves_on_preemption(main),
+        )
+
+    def _select_devices(self, available: tuple[int | None, ...], workers: int) -> tuple[int | None, ...]:
+        """Return each rank's CUDA index, or None for the CPU, according to the requested device type."""
+        if self.device == "cuda" and None in available[:workers]:
+            raise ConfigurationError(
+                f"{workers} workers need one CUDA device each, but fewer are available; "
+                'use fewer workers, or device="cpu"'
+            )
+        return (None,) * len(available) if self.device == "cpu" else available
+
+
+def has_gpu_per_worker(num_workers: int) -> bool:
+    """Return whether this host, or the enclosing launch, has a CUDA device for each of `num_workers`."""
+    topology = current_launch().topology
+    if topology is not None:
+        return None not in topology.cuda_index_by_rank[:num_workers]
+    return len(_visible_devices()) >= num_workers
+
+
+def _visible_devices() -> tuple[str, ...]:
+    """The CUDA devices of this machine."""
+    return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
+
+
+def _connect_store(rank: RankProcess) -> Any:
+    """Connect to the launcher's rendezvous store."""
+    store, _, _ = next(iter(rendezvous("env://", rank.rank, len(rank.job.roles))))
+    return store
+
+
+def _exit_barrier(rank: RankProcess) -> None:
+    """Wait for all ranks to finish, since an early exit would look like a failure to the others.
+
+    This uses the store because a group barrier could match, and corrupt, a collective that this rank skipped.
+    """
+    rank.heartbeat.finish()
+    store = _connect_store(rank)
+    store.set(f"left {rank.rank}", "")
+    store.wait([f"left {other}" for other in range(len(rank.job.roles))], timedelta(days=365))
+
+
+@dataclass(frozen=True)
+class FunctionProgram:
+    """Picklable callable that runs `main(ctx)` in each rank's process."""
+
+    main: Callable[[Context], Any]
+    layout: RankLayout
+
+    def run(self, rank: RankProcess) -> Any:
+        patch_tcp_store()
+        connect = partial(_connect_store, rank)
+        with open_rank(
+            self.layout, rank.rank, connect, rank.recorder, exit_with_error=rank.fail, on_step=rank.on_step
+        ) as ctx:
+            try:
+                store = connect()
+                _start_clock(rank, store)
+                result = run_main(with_resume_from_checkpoint(self.main, rank, store), ctx)
+            except BaseException as error:
+                rank.fail(error)  # before the groups are destroyed, so that this rank is seen to fail first
+            _exit_barrier(rank)
+        return result
+
+
+def _start_clock(rank: RankProcess, store: Any) -> None:
+    """Give all ranks the same time origin, which a restart keeps."""
+    recorder = rank.recorder
+    if rank.rank == 0:
+        if recorder.engine_hooks is not None:
+            recorder.engine_hooks.begin_program()
+        store.set("origin", repr(recorder.origin if rank.restart_count else time.monotonic()))
+    recorder.set_time_origin(float(store.get("origin")))

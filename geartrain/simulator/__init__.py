@@ -1,0 +1,1 @@
+"""Clusters, tracing, cost models, calibration, and the simulated and emulated engines."""

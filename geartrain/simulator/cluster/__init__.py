@@ -1,0 +1,81 @@
+"""Cluster descriptions: nodes, devices, links, routes and the placement of ranks."""
+
+from geartrain.simulator.cluster.device import Device, load_device, resolve_gpu_name
+from geartrain.simulator.cluster.files import (
+    PresetSummary,
+    dump_cluster,
+    list_devices,
+    list_presets,
+    load_cluster,
+    local_cluster,
+    parse_cluster,
+)
+from geartrain.simulator.cluster.gpu_servers import typical_cluster
+from geartrain.simulator.cluster.injected_faults import FaultAction, InjectedFault, RecoveryTimes
+from geartrain.simulator.cluster.measurements import (
+    CollectiveTime,
+    Measurements,
+    RankPairMeasurement,
+    bus_bandwidth_factor,
+    find_provenance,
+)
+from geartrain.simulator.cluster.overrides import LinkOverride, NodeOverride, Overrides, PairOverride, Straggler
+from geartrain.simulator.cluster.placement import DeviceSpeed, Placement, ServicePlacement
+from geartrain.simulator.cluster.spec import (
+    Cluster,
+    CollectivesConfig,
+    Host,
+    LinkSpec,
+    Matrix,
+    NodeGroup,
+    Star,
+    SwitchedTopology,
+    Transport,
+    TwoLevelTopology,
+)
+from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX, Link, Route, Topology, build_topology
+
+__all__ = [
+    "FaultAction",
+    "Cluster",
+    "CollectiveTime",
+    "CollectivesConfig",
+    "Device",
+    "Host",
+    "Link",
+    "Matrix",
+    "Measurements",
+    "NodeGroup",
+    "NodeOverride",
+    "Overrides",
+    "DeviceSpeed",
+    "PairOverride",
+    "RankPairMeasurement",
+    "Placement",
+    "InjectedFault",
+    "PresetSummary",
+    "RecoveryTimes",
+    "Route",
+    "SWITCH_NODE_INDEX",
+    "ServicePlacement",
+    "Star",
+    "Straggler",
+    "SwitchedTopology",
+    "Topology",
+    "Transport",
+    "TwoLevelTopology",
+    "LinkSpec",
+    "LinkOverride",
+    "build_topology",
+    "bus_bandwidth_factor",
+    "dump_cluster",
+    "list_devices",
+    "list_presets",
+    "load_cluster",
+    "load_device",
+    "local_cluster",
+    "find_provenance",
+    "parse_cluster",
+    "resolve_gpu_name",
+    "typical_cluster",
+]

@@ -1,0 +1,1 @@
+"""Analytical cost models of the strategies."""

@@ -1,0 +1,335 @@
+"""Analytical cost model of a step whose gradient buckets are encoded, sent and decoded.
+
+Encoding runs inside backward and lengthens it. Buckets use the link sequentially and are decoded in order:
+
+    start_k = max(ready_k + encoding time so far, end_{k-1}),   end_k = start_k + comm_k
+    after backward, for each k:  now <- max(now, end_k) + decode_k;   stalls count as exposed
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import ComputeModel, ComputeTimeFn, OpCost
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.bucket import BucketCost, Shapes, make_time_estimator, with_server_memory
+from geartrain.simulator.step_cost import Cost, sum_traffic
+from geartrain.simulator.workload.spec import Workload
+
+BucketCostFn = Callable[[Shapes, str, ComputeTimeFn], BucketCost]
+"""Maps a bucket's tensor shapes, its dtype such as "bf16", and a timer of operators to its cost on several workers."""
+
+
+@dataclass(frozen=True)
+class ExchangeTimes:
+    """Seconds per step spent on gradient compression and communication.
+
+    Attributes:
+        codec: Encoding and decoding time.
+        comm: Total transfer time.
+        exposed: Time stalled on transfers.
+        codec_host: Time that the host takes to launch the codec's kernels.
+    """
+
+    codec: float
+    comm: float
+    exposed: float
+    codec_host: float = 0.0
+
+
+def estimate_exchange_times(
+    ready: Sequence[float], backward_end: float, buckets: Sequence[BucketCost], *, blocking: bool = False
+) -> ExchangeTimes:
+    """Estimate the codec, transfer and stall times of one step.
+
+    Args:
+        ready: Time at which each bucket's gradients are ready, excluding codec time.
+        backward_end: Time at which backward ends, excluding codec time.
+        buckets: Bucket costs, in start order.
+        blocking: Whether each exchange blocks as soon as it starts.
+    """
+    now = 0.0
+    link_free_at = 0.0
+    codec_time = 0.0
+    exposed = 0.0
+
+    # During backward, each bucket is encoded and sent. A codec with shared scales sends only those for now.
+    arrivals: list[float] = []
+    for ready_time, bucket in zip(ready, buckets, strict=True):
+        if bucket.scale_time is None:
+            compute_time = bucket.encode_time
+            transfer_time = bucket.comm_time
+        else:
+            compute_time = bucket.scale_time
+            transfer_time = bucket.scale_comm_time
+        # The codec time and the stalls of earlier buckets have delayed backward.
+        now = max(now, ready_time + codec_time + exposed) + compute_time
+        codec_time += compute_time
+        link_free_at = max(now, link_free_at) + transfer_time
+        arrivals.append(link_free_at)
+        if blocking:
+            exposed = exposed + link_free_at - now
+            now = link_free_at
+    now = max(now, backward_end + codec_time)
+
+    # After backward, the buckets that were waiting for their scales are encoded and sent.
+    for index, bucket in enumerate(buckets):
+        if bucket.scale_time is not None:
+            exposed += max(0.0, arrivals[index] - now)
+            now = max(now, arrivals[index]) + bucket.encode_time
+            codec_time += bucket.encode_time
+            link_free_at = max(now, link_free_at) + bucket.comm_time
+            arrivals[index] = link_free_at
+
+    # Finally, all buckets are decoded in order.
+    for arrival, bucket in zip(arrivals, buckets, strict=True):
+        exposed += max(0.0, arrival - now)
+        now = max(now, arrival) + bucket.decode_time
+        codec_time += bucket.decode_time
+
+    comm_time = sum(bucket.comm_time + bucket.scale_comm_time for bucket in buckets)
+    return ExchangeTimes(codec=codec_time, comm=comm_time, exposed=exposed)
+
+
+def bucketed_step_cost(
+    workload: Workload,
+    placement: Placement,
+    batch: int,
+    compute_model: ComputeModel,
+    bucket_cost: BucketCostFn,
+    *,
+    bucket_size: int | None,
+    overlap: bool,
+    num_microbatches: int = 1,
+    blocking: bool = False,
+    optimizer_fraction: float = 1.0,
+) -> Cost:
+    """Estimate the cost of a step that exchanges gradients bucket by bucket.
+
+    Args:
+        bucket_cost: Returns the cost of one bucket.
+        bucket_size, overlap, num_microbatches: The strategy's options.
+        blocking: Whether each exchange blocks as soon as it starts.
+        optimizer_fraction: Fraction of the optimizer state that the optimizer still holds.
+    """
+    microbatches = cost_terms.split_microbatches(placement, batch, num_microbatches)
+    _, first_sizes = microbatches[0]  # the largest, which set the peak memory
+    _, last_sizes = microbatches[-1]  # the ones whose backward overlaps with the exchange
+    compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, batch_sizes=last_sizes)
+    accumulates = num_microbatches > 1
+    last_pass = compute
+    if accumulates:
+        last_pass = cost_terms.with_gradient_additions(compute, workload, placement, compute_model)
+
+    groups, _ = cost_terms.plan_buckets(workload, bucket_size)
+    buckets, times = _exchange_times(
+        workload, placement, last_pass, compute_model, groups, overlap, bucket_cost, blocking
+    )
+    accumulation_time = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
+    memory = _estimate_memory(workload, max(first_sizes), buckets, overlap, accumulates, optimizer_fraction)
+    return _step_cost(placement, compute, accumulation_time, buckets, times, memory)
+
+
+def delayed_step_cost(
+    workload: Workload,
+    placement: Placement,
+    batch: int,
+    compute_model: ComputeModel,
+    bucket_cost: BucketCostFn,
+    *,
+    bucket_size: int | None,
+    num_microbatches: int,
+    includes_weighting: bool,
+) -> Cost:
+    """Estimate the cost of a step whose gradients are exchanged during the next one.
+
+        step = max(t_c, transfers of all buckets) + weighting, encoding and decoding
+
+    Args:
+        includes_weighting: Whether `bucket_cost` includes the multiplication by the worker's weight.
+    """
+    microbatches = cost_terms.split_microbatches(placement, batch, num_microbatches)
+    _, first_sizes = microbatches[0]
+    _, last_sizes = microbatches[-1]
+    compute = cost_terms.slowest_worker_compute(
+        workload, placement, batch, compute_model, buckets=False, batch_sizes=last_sizes
+    )
+    # Copy into a flat tensor and out of the other one, tensor by tensor.
+    num_copies = 2 * len(workload.parameters)
+    copy_seconds = cost_terms.memory_bound_op_time(placement, 4, num_copies, workload, compute_model)
+    step = compute.forward_backward + copy_seconds
+    step += compute.update_after(copy_seconds, num_copies * compute.host_per_kernel)
+    step += cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
+
+    groups, _ = cost_terms.plan_buckets(workload, bucket_size)
+    estimate_time = make_time_estimator(placement, compute_model)
+    cached_cost = cache(bucket_cost)
+    buckets = []
+    for group in groups:
+        shapes = tuple(workload.parameters[index].shape for index in group)
+        buckets.append(cached_cost(shapes, workload.gradient_dtype or workload.dtype, estimate_time))
+
+    # Weighting, encoding and decoding run between two exchanges, so they hide no communication.
+    weighting = 0.0
+    if placement.num_workers > 1 and not includes_weighting:
+        weighting = cost_terms.memory_bound_op_time(placement, 2, len(buckets), workload, compute_model)
+    codec = 0.0
+    transfer = 0.0
+    for bucket in buckets:
+        codec += bucket.decode_time
+        transfer += bucket.comm_time
+        if bucket.scale_time is None:
+            codec += bucket.encode_time
+        else:  # What lies between two phases runs in the background.
+            codec += bucket.scale_time
+            transfer += bucket.scale_comm_time + bucket.encode_time
+    exposed = max(0.0, transfer - step)
+
+    memory = cost_terms.worker_memory(
+        workload,
+        max(first_sizes),
+        gradients="kept" if num_microbatches > 1 else "fresh",
+        post_backward_temporaries=max((bucket.scratch_bytes for bucket in buckets), default=0),
+        in_flight=2 * workload.gradient_bytes,
+        payloads=sum(bucket.buffer_bytes for bucket in buckets),
+        residual=sum(bucket.residual_bytes for bucket in buckets),
+    )
+    cost = Cost(
+        compute=step + weighting,
+        codec=codec,
+        exposed_communication=exposed,
+        hidden_communication=transfer - exposed,
+        sent=sum_traffic((bucket.sent for bucket in buckets), placement.num_ranks),
+        memory=memory,
+    )
+    return with_server_memory(cost, placement, max((bucket.server_bytes for bucket in buckets), default=0))
+
+
+def step_cost_for_bucket_assignment(
+    workload: Workload,
+    placement: Placement,
+    compute: cost_terms.StepComputeTimes,
+    compute_model: ComputeModel,
+    groups: Sequence[Sequence[int]],
+    overlap: bool,
+    bucket_cost: BucketCostFn,
+    *,
+    optimizer_fraction: float = 1.0,
+) -> Cost:
+    """Estimate the cost of a training step with a given assignment of gradients to buckets.
+
+    `groups` holds each bucket's indices into `workload.parameters`, in the order the buckets are sent.
+    """
+    buckets, times = _exchange_times(workload, placement, compute, compute_model, groups, overlap, bucket_cost, False)
+    memory = _estimate_memory(workload, compute.max_local_batch_size, buckets, overlap, False, optimizer_fraction)
+    return _step_cost(placement, compute, 0.0, buckets, times, memory)
+
+
+def _exchange_times(
+    workload: Workload,
+    placement: Placement,
+    compute: cost_terms.StepComputeTimes,
+    compute_model: ComputeModel,
+    groups: Sequence[Sequence[int]],
+    overlap: bool,
+    bucket_cost: BucketCostFn,
+    blocking: bool,
+) -> tuple[list[BucketCost], ExchangeTimes]:
+    parameters = workload.parameters
+    shapes = []
+    for group in groups:
+        shapes.append(tuple(parameters[index].shape for index in group))
+    dtype = workload.gradient_dtype or workload.dtype
+    # Repeated layers give many buckets of the same shapes.
+    cached_cost = cache(bucket_cost)
+    device_time = make_time_estimator(placement, compute_model)
+    buckets = [cached_cost(bucket_shapes, dtype, device_time) for bucket_shapes in shapes]
+    ready = [compute.forward_backward] * len(groups)
+    if overlap:
+        ready = cost_terms.grad_ready_times(compute, workload, groups)
+
+    # Codecs launch many small kernels, so the host can become the bottleneck. Time the same operators on the host.
+    codec_host = 0.0
+    if compute.host_per_kernel and any(bucket.encode_time or bucket.decode_time for bucket in buckets):
+
+        def host_time(op_costs: Sequence[OpCost]) -> float:
+            return compute.host_per_kernel * sum(op_cost.num_kernels for op_cost in op_costs)
+
+        launches = [cached_cost(bucket_shapes, dtype, host_time) for bucket_shapes in shapes]
+        codec_host = sum((launch.scale_time or 0.0) + launch.encode_time + launch.decode_time for launch in launches)
+        host_at_backward_end = compute.host - workload.update_kernels * compute.host_per_kernel
+        host_lead = compute.forward_backward - host_at_backward_end
+        buckets[-1] = _add_launch_delay_to_last_bucket(buckets, launches, host_lead)
+
+    times = estimate_exchange_times(ready, compute.forward_backward, buckets, blocking=blocking)
+    return buckets, replace(times, codec_host=codec_host)
+
+
+def _step_cost(
+    placement: Placement,
+    compute: cost_terms.StepComputeTimes,
+    accumulation_time: float,
+    buckets: Sequence[BucketCost],
+    times: ExchangeTimes,
+    memory: dict[str, int],
+) -> Cost:
+    update = compute.update_after(times.exposed + times.codec, times.codec_host)
+    cost = Cost(
+        compute=accumulation_time + compute.forward_backward + update,
+        codec=times.codec,
+        exposed_communication=times.exposed,
+        hidden_communication=times.comm - times.exposed,
+        sent=sum_traffic((bucket.sent for bucket in buckets), placement.num_ranks),
+        memory=memory,
+        notes=(f"gradients are sent in {len(buckets)} bucket(s)",),
+    )
+    return with_server_memory(cost, placement, max((bucket.server_bytes for bucket in buckets), default=0))
+
+
+def _add_launch_delay_to_last_bucket(
+    buckets: Sequence[BucketCost], launches: Sequence[BucketCost], host_lead: float
+) -> BucketCost:
+    """Return the last gradient bucket's cost, including the device's wait for compression kernel launches.
+
+    Args:
+        buckets, launches: Costs of the buckets with codec times on the device and on the host.
+        host_lead: Seconds by which the host would be ahead of the device after backward, without compression.
+    """
+    device = sum((bucket.scale_time or 0.0) + bucket.encode_time for bucket in buckets)
+    host = sum((launch.scale_time or 0.0) + launch.encode_time for launch in launches)
+    launch_delay = max(0.0, host - device - host_lead)
+    return replace(buckets[-1], encode_time=buckets[-1].encode_time + launch_delay)
+
+
+def _estimate_memory(
+    workload: Workload,
+    samples: int,
+    buckets: Sequence[BucketCost],
+    overlap: bool,
+    accumulates: bool,
+    optimizer_fraction: float,
+) -> dict[str, int]:
+    """Return a worker's memory use, in bytes by category.
+
+    Compressed buckets stay allocated until the next step, and the codec's scratch memory may add to the peak of
+    backward.
+    """
+    scratch_bytes = max((bucket.scratch_bytes for bucket in buckets), default=0)
+    backward_scratch_bytes = 0
+    if overlap and len(buckets) > 1:  # A single bucket is not ready before backward ends.
+        backward_scratch_bytes = scratch_bytes
+    # Gradients move into the buckets only in the last micro-batch, so until then their sum is a second copy.
+    return cost_terms.worker_memory(
+        workload,
+        samples,
+        optimizer=optimizer_fraction,
+        gradients=cost_terms.gradient_storage(overlap or accumulates),
+        added=workload.gradient_bytes if accumulates else 0,
+        backward_temporaries=backward_scratch_bytes,
+        post_backward_temporaries=scratch_bytes,
+        payloads=sum(bucket.buffer_bytes for bucket in buckets),
+        residual=sum(bucket.residual_bytes for bucket in buckets),
+    )

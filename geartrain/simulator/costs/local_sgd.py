@@ -1,0 +1,183 @@
+"""The cost of `local_sgd` with any options. A round's own operators are recorded by running it on meta tensors.
+
+round = period * t_c + sum_k (m_k + max(0, A_k - delay * t_c))
+
+Here t_c is the time of a step, A_k that of the exchange of fragment k, and m_k that of its arithmetic and codec.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor, nn
+
+from geartrain.comm.exchange_options import ExchangeOptions
+from geartrain.common.cache import LRUCache
+from geartrain.simulator.capture.op_cost import record_op_costs
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.bucket import Shapes, make_time_estimator, with_server_memory
+from geartrain.simulator.costs.exchange import DTYPES, reduction_cost
+from geartrain.simulator.costs.terms import ComputeModel, Cost, OpCost, Placement, StepComputeTimes, Workload
+from geartrain.strategies.local.fragment import Fragment
+
+_DTYPES_BY_SIZE = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
+_DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+
+
+@dataclass(frozen=True)
+class RoundProfile:
+    """What one fragment's round costs apart from its exchange.
+
+    Attributes:
+        buckets: The shapes and the dtype, such as "fp32", of each flat tensor that is sent.
+        op_costs: The operators that compute the change, take the outer step and merge.
+        state_bytes: The fragment's memory, with its outer optimizer.
+    """
+
+    buckets: tuple[tuple[Shapes, str], ...]
+    op_costs: tuple[OpCost, ...]
+    state_bytes: int
+
+
+_profiles: LRUCache[tuple[RoundProfile, ...]] = LRUCache(256)
+
+
+def profile_rounds(
+    workload: Workload,
+    create_fragments: Callable[[Sequence[nn.Parameter]], dict[int, Fragment]],
+    local_weight: float,
+    cache_key: Hashable,
+) -> tuple[RoundProfile, ...]:
+    """Return the profile of each round of a period. `cache_key` stands for the two arguments before it."""
+    shapes = tuple(parameter.shape for parameter in workload.parameters)
+    dtype = _DTYPES_BY_SIZE[workload.element_size]
+
+    def profile_all() -> tuple[RoundProfile, ...]:
+        parameters = [nn.Parameter(torch.empty(shape, dtype=dtype, device="meta")) for shape in shapes]
+        return tuple(_profile_round(fragment, local_weight) for fragment in create_fragments(parameters).values())
+
+    return _profiles.get_or_compute((cache_key, shapes, dtype), profile_all)
+
+
+def _profile_round(fragment: Fragment, local_weight: float) -> RoundProfile:
+    def run_round() -> None:
+        fragment.pack_changes(lambda: torch.Generator())
+        fragment.outer_step()
+        fragment.merge(local_weight)
+
+    tensors: list[Tensor] = fragment.own_tensors()
+    if fragment.optimizer is not None:
+        fragment.outer_step()  # the first step creates the optimizer's state
+        for state in fragment.optimizer.state.values():
+            tensors.extend(value for value in state.values() if isinstance(value, Tensor) and value.is_meta)
+    messages = fragment.messages
+    dtypes = [_DTYPE_NAMES[flat.dtype] for flat in messages.flats]
+    return RoundProfile(
+        buckets=tuple(zip(messages.shapes, dtypes, strict=True)),
+        op_costs=record_op_costs(run_round),
+        state_bytes=sum(tensor.nbytes for tensor in tensors),
+    )
+
+
+def local_step_times(
+    workload: Workload,
+    placement: Placement,
+    batch: int,
+    compute_model: ComputeModel,
+    num_microbatches: int,
+) -> StepComputeTimes:
+    """Return the slowest worker's times. Its earlier micro-batches count as part of the last one's forward pass."""
+    microbatches = cost_terms.split_microbatches(placement, batch, num_microbatches)
+    _, first_sizes = microbatches[0]
+    _, last_sizes = microbatches[-1]
+    last = cost_terms.slowest_worker_compute(
+        workload, placement, batch, compute_model, buckets=False, batch_sizes=last_sizes
+    )
+    earlier = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
+    return replace(
+        last, forward=earlier + last.forward, host=earlier + last.host, max_local_batch_size=max(first_sizes)
+    )
+
+
+def mean_step_cost(
+    workload: Workload,
+    placement: Placement,
+    compute: StepComputeTimes,
+    compute_model: ComputeModel,
+    rounds: Sequence[RoundProfile],
+    options: ExchangeOptions,
+    *,
+    period: int,
+    delay: int,
+    warmup: int,
+    accumulates: bool,
+) -> Cost:
+    """Return the cost of a step after the warm-up, averaged over a period.
+
+    Args:
+        compute: Compute times of the slowest worker.
+        accumulates: Whether gradients of earlier micro-batches live through a forward pass.
+    """
+    estimate_time = make_time_estimator(placement, compute_model)
+    step = compute.forward_backward + compute.update
+
+    # Totals over one period.
+    arithmetic = 0.0
+    codec = 0.0
+    transfer = 0.0
+    exposed = 0.0
+    traffic = []
+    residual_bytes = 0
+    temporary_bytes = 0
+    server_bytes = 0
+    for profile in rounds:
+        round_transfer = 0.0
+        round_codec = 0.0
+        round_bytes = 0
+        for shapes, dtype in profile.buckets:
+            bucket = reduction_cost(options, shapes, dtype, placement, estimate_time, compute_model=compute_model)
+            round_transfer += bucket.scale_comm_time + bucket.comm_time
+            round_codec += (bucket.scale_time or 0.0) + bucket.encode_time + bucket.decode_time
+            round_bytes += bucket.buffer_bytes + bucket.scratch_bytes
+            residual_bytes += bucket.residual_bytes
+            server_bytes = max(server_bytes, bucket.server_bytes)
+            traffic.append(bucket.sent)
+        round_exposed = max(0.0, round_transfer - delay * step)
+        round_arithmetic = estimate_time(profile.op_costs)
+        # In a launch-bound step, the host may need longer to launch these kernels than the device to run them.
+        launches = sum(op_cost.num_kernels for op_cost in profile.op_costs) * compute.host_per_kernel
+        busy = round_arithmetic + round_codec + round_exposed
+        arithmetic += round_arithmetic + max(0.0, compute.update_after(busy, launches) - compute.update)
+        codec += round_codec
+        transfer += round_transfer
+        exposed += round_exposed
+        temporary_bytes = max(temporary_bytes, round_bytes)
+    if options.is_lossless:  # only the weighting, which is no compression
+        arithmetic += codec
+        codec = 0.0
+
+    state_bytes = sum(profile.state_bytes for profile in rounds)
+    if warmup and rounds:
+        state_bytes += workload.gradient_bytes
+    memory = cost_terms.worker_memory(
+        workload,
+        compute.max_local_batch_size,
+        gradients="kept" if accumulates else "fresh",
+        backward_temporaries=temporary_bytes if delay else 0,
+        post_backward_temporaries=temporary_bytes,
+        averaging=state_bytes,
+        residual=residual_bytes,
+    )
+    sent = cost_terms.sum_traffic(traffic, placement.num_ranks)
+    step_cost = Cost(
+        compute=step + arithmetic / period,
+        codec=codec / period,
+        exposed_communication=exposed / period,
+        hidden_communication=(transfer - exposed) / period,
+        sent=tuple(rank_traffic.amortized(period) for rank_traffic in sent),
+        memory=memory,
+        notes=(f"after step {warmup}",) if warmup else (),
+    )
+    return with_server_memory(step_cost, placement, server_bytes)

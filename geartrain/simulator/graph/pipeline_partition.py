@@ -1,0 +1,135 @@
+"""Choice of pipeline split points that balance compute time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache, lru_cache
+from itertools import accumulate
+
+import numpy as np
+
+from geartrain.common.cache import IdentityKey, LRUCache
+from geartrain.common.errors import StrategyError
+from geartrain.simulator.cluster.device import Device
+from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.graph.block_passes import BlockSharding, build_block_subgraph
+from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
+from geartrain.simulator.graph.kernel_sharding import find_matmul, numel_per_sample
+from geartrain.simulator.graph.partitioned_model import partition_workload
+from geartrain.simulator.workload.spec import Workload
+from geartrain.training.batch_split import even_split_size
+from geartrain.training.layout import ParallelLayout
+
+_seconds_by_block: LRUCache[float] = LRUCache(512)
+
+
+def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
+    """Split per-block costs into `count` contiguous pipeline chunks, minimizing the costliest; return their lengths.
+
+    Of several such partitions, the most even one is returned.
+
+    Example:
+        >>> balance_chunks([1, 1, 1, 1, 3], 3)
+        (2, 2, 1)
+    """
+    if count > len(work):
+        raise StrategyError(f"cannot split a model of {len(work)} block(s) into {count} chunks")
+    prefix = np.array([0.0, *accumulate(work)])
+    # spans[start, stop] is the work of the blocks from `start` up to `stop`, or infinite if there are none.
+    spans = np.where(np.tri(len(prefix), dtype=bool), np.inf, prefix - prefix[:, None])
+
+    # largest[stop] is the least possible work of the costliest chunk, with one more chunk in each iteration.
+    largest = spans[0]
+    for _ in range(count - 1):
+        largest = np.maximum(largest[:, None], spans).min(axis=0)
+
+    # Among the partitions that stay within that bound, the most even one has the least sum of squares.
+    squares = np.where(spans <= largest[-1] * (1 + 1e-9), spans**2, np.inf)
+    best = squares[0]
+    starts = []
+    for _ in range(count - 1):
+        totals = best[:, None] + squares
+        best = totals.min(axis=0)
+        starts.append((totals <= best * (1 + 1e-9)).argmax(axis=0))
+
+    bounds = [len(work)]
+    for start in reversed(starts):
+        bounds.append(start[bounds[-1]])
+    return tuple(np.diff([0, *reversed(bounds)]).tolist())
+
+
+_cached_balanced_chunks = lru_cache(maxsize=256)(balance_chunks)
+
+
+def _split_into_chunks_greedily(work: Sequence[float], count: int) -> tuple[int, ...]:
+    """Split blocks greedily into `count` pipeline chunks of about equal `work`, and return the chunks' lengths."""
+    cumulative = np.cumsum(work)
+    bounds = [0]
+    for chunk in range(1, count):
+        end = int(np.searchsorted(cumulative, cumulative[-1] * chunk / count, side="right")) + 1
+        # This chunk, and each of the later ones, needs at least one block.
+        end = max(end, bounds[-1] + 1)
+        bounds.append(min(end, len(work) - (count - chunk)))
+    return tuple(np.diff([*bounds, len(work)]).tolist())
+
+
+def _balance_weight_by_layer_count(split: BlockSharding) -> float:
+    """Return a block's weight for balancing pipeline stages: 1 for a transformer layer, almost 0 for others."""
+    is_transformer_layer = any(item.role in ("columns", "experts") for item in split.template.layers)
+    return 1.0 if is_transformer_layer else 0.01
+
+
+def _balance_weight_by_linear_params(split: BlockSharding) -> float:
+    matmuls = (find_matmul(item.layer) for item in split.template.layers)
+    return sum(numel_per_sample(matmul.shapes[-2]) for matmul in matmuls if matmul)
+
+
+def _block_seconds(split: BlockSharding, device: Device, compute_model: ComputeModel) -> float:
+    def add_up() -> float:
+        nodes = (*build_block_subgraph(split, 1, "F"), *build_block_subgraph(split, 1, "B"))
+        return sum(compute_model.seconds(node, device) for node in nodes if isinstance(node, OpCost))
+
+    return _seconds_by_block.get_or_compute((split, IdentityKey(device), IdentityKey(compute_model)), add_up)
+
+
+def balanced_split_points(
+    workload: Workload,
+    layout: ParallelLayout,
+    num_chunks: int,
+    device: Device,
+    compute_model: ComputeModel,
+    framework: FrameworkSpec = EAGER,
+) -> tuple[str, ...]:
+    """Return the names of the modules before which to split a model into pipeline chunks, as `framework` would.
+
+    Raises:
+        StrategyError: If the model has too few places where a single tensor passes between blocks.
+    """
+    blocks = workload.blocks
+    model = partition_workload(workload, layout, framework)
+    starts = [index for index in range(len(blocks)) if index == 0 or blocks[index - 1].has_single_output]
+    if num_chunks == 1:
+        return ()
+    if len(starts) < num_chunks:
+        raise StrategyError(
+            f"{workload.name} has {len(starts)} block(s) that pass a single tensor to the next, too few for "
+            f"{num_chunks} model chunks; give a smaller pp or fewer virtual_stages"
+        )
+
+    policy = model.framework.stage_balance if workload.tp_pairs else "time"
+    measures = {
+        "time": lambda split: _block_seconds(split, device, compute_model),
+        "layers": _balance_weight_by_layer_count,
+        "modules": lambda _: 1.0,
+        "weights": _balance_weight_by_linear_params,
+    }
+    measure = cache(measures[policy])  # identical blocks share their sharding
+    block_work = [measure(split) for split in model.block_shardings]
+    work = np.add.reduceat(block_work, starts).tolist()  # of the runs of blocks that cannot be separated
+    if policy == "modules":
+        sizes = tuple(even_split_size(len(work), num_chunks, index) for index in range(num_chunks))
+    elif policy == "weights":
+        sizes = _split_into_chunks_greedily(work, num_chunks)
+    else:
+        sizes = _cached_balanced_chunks(tuple(work), num_chunks)
+    return tuple(blocks[starts[index]].modules[0] for index in accumulate(sizes[:-1]))

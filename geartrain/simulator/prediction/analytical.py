@@ -1,0 +1,99 @@
+"""Predict a training step from the strategy's analytical cost model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
+from geartrain.simulator.prediction import metrics
+from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.run_spec import ChoosesShares, RunSpec
+from geartrain.simulator.prediction.simulated_cost import simulate_step_cost
+from geartrain.simulator.rank_memory import RankMemory
+from geartrain.simulator.step_cost import Cost
+from geartrain.training.core.strategy import Strategy
+from geartrain.tuning.layout_search.base import LayoutSearch
+
+
+def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
+    """Predict a step with the analytical model. Raises `ConfigurationError` if the run is invalid.
+
+    Args:
+        spec: The run.
+        costs: The costs of earlier runs that differ from `spec` only in strategy, workers and batch.
+    """
+    placement = spec.placement()
+    evaluated = _evaluate(spec, placement, costs)
+    cost = _framework_cost(spec, evaluated)
+    memory = evaluated.memory
+    simulated = not spec.strategy.has_analytical_model
+    overhead, memory_pressure = step_overheads(spec, placement, cost, memory)
+    compute = cost.compute + overhead + memory_pressure
+    step_time = cost.step_time + overhead + memory_pressure
+    if step_time <= 0:
+        raise ConfigurationError(
+            "a step of {} takes no time by {}; give another {}", str(spec), str(spec.compute_model), Option("compute")
+        )
+    joules = metrics.energy_per_step(placement, step_time, compute + cost.codec)
+    workers = cost.sent[: placement.num_workers]
+    samples = cost.samples or spec.batch
+    return Prediction(
+        spec=spec,
+        estimator="simulated" if simulated else "analytical model",
+        step_time=step_time,
+        compute=compute,
+        exposed_communication=cost.exposed_communication,
+        wait=cost.wait,
+        bubble=cost.bubble,
+        codec=cost.codec,
+        hidden_communication=cost.hidden_communication,
+        launch=metrics.launch_seconds(spec, cost),
+        bytes_per_rank=sum(traffic.nbytes for traffic in workers) / len(workers),
+        messages_per_rank=sum(traffic.messages for traffic in workers) / len(workers),
+        max_bytes_sent=max(traffic.nbytes for traffic in cost.sent),
+        memory=memory,
+        fits=evaluated.fits,
+        throughput=samples / step_time,
+        mfu=metrics.mfu(spec, placement, step_time * (spec.batch / samples)),
+        memory_pressure=memory_pressure,
+        energy=joules,
+        price=metrics.price_per_step(placement, step_time),
+        notes=(*cost.notes, *metrics.batch_split_notes(spec, placement), *metrics.compute_estimate_caveats(spec)),
+    )
+
+
+def step_overheads(
+    spec: RunSpec, placement: Placement, cost: Cost, memory: Sequence[RankMemory]
+) -> tuple[float, float]:
+    """Return the seconds that the training loop and overlap, and those that a nearly full device, add to a step."""
+    simulated = not spec.strategy.has_analytical_model
+    overhead = metrics.overlap_overhead(spec, placement, cost.kernel_overlap, simulated=simulated)
+    return overhead, metrics.memory_pressure_overhead(spec, memory, cost.step_time)
+
+
+def estimate_step_cost(spec: RunSpec, placement: Placement) -> Cost:
+    """Resolve the strategy's model- and cluster-dependent options and return its step cost.
+
+    Strategies without an analytical model are simulated for a few steps.
+    """
+    return _framework_cost(spec, _evaluate(spec, placement, None))
+
+
+def _evaluate(spec: RunSpec, placement: Placement, costs: CostCache | None) -> EvaluatedStrategy[Strategy]:
+    if costs is None:
+        costs = CostCache(spec.workload, simulate_step_cost)
+    compute_model = spec.framework_compute_model
+    strategy = spec.strategy_for_framework(placement, compute_model)
+    return costs.evaluate(strategy, placement, spec.batch, compute_model)
+
+
+def _framework_cost(spec: RunSpec, evaluated: EvaluatedStrategy[Strategy]) -> Cost:
+    """Return the cost at the speed of the run's framework, with a note on what a search or `auto` chose."""
+    cost = evaluated.cost
+    if isinstance(spec.strategy, LayoutSearch | ChoosesShares):
+        cost = replace(cost, notes=(f"{spec.strategy.name} chose {evaluated.strategy}", *cost.notes))
+    return cost.scale_times(spec.framework_profile.time_scale)

@@ -1,0 +1,469 @@
+"""The simulated engine: ranks are threads under a virtual clock, tensors are real, time is computed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any, ClassVar, Literal
+
+import torch
+import torch.distributed as dist
+
+from geartrain.common.errors import ConfigurationError, RankFailed, RunError
+from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import add_group_to_world, set_default_group
+from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
+from geartrain.runtime.base import Engine
+from geartrain.runtime.elastic import ElasticRun, ElasticSegmentResult
+from geartrain.runtime.launch.signals import save_on_signals
+from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
+from geartrain.simulator.cluster.fault_schedule import FaultSchedule, MembershipChange
+from geartrain.simulator.cluster.fault_targets import resolve_fault_targets
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.simulated.accelerator import (
+    AcceleratorOpCosts,
+    AcceleratorPool,
+    AcceleratorRngState,
+    check_device,
+    open_device,
+)
+from geartrain.simulator.simulated.availability import SimulatedAvailability
+from geartrain.simulator.simulated.background_tasks import (
+    QueueNotifier,
+    SimulatedBackgroundTask,
+    SimulatedQueue,
+    SimulatedSemaphore,
+)
+from geartrain.simulator.simulated.compute_pool import ComputePool, default_num_cores
+from geartrain.simulator.simulated.control_plane import SimulatedControlPlane, get_log_buffer
+from geartrain.simulator.simulated.datagrams import SimulatedDatagrams
+from geartrain.simulator.simulated.discrete_event.scheduler import current_sim_thread
+from geartrain.simulator.simulated.failure_reports import FailureExplainer
+from geartrain.simulator.simulated.host_gpus import host_gpus_hidden
+from geartrain.simulator.simulated.node_faults import (
+    abort_on_node_loss,
+    kill_ranks,
+    node_lost_error,
+    schedule_membership_changes,
+)
+from geartrain.simulator.simulated.process_group import BACKEND, SimulatedGroup, make_group
+from geartrain.simulator.simulated.rank_threads import (
+    PerThreadGlobalState,
+    PythonNumpyRngState,
+    RankThreads,
+    configure_process_for_simulation,
+    run_and_collect_logs,
+)
+from geartrain.simulator.simulated.replay import (
+    RecordedTraining,
+    ReplayedLoop,
+    TapePlayer,
+    recorded_training,
+    retimed_record,
+)
+from geartrain.simulator.simulated.state import RankState, SimulationState
+from geartrain.simulator.simulated.store import SimulatedStore
+from geartrain.simulator.simulated.tape import MarkSpan, MarkStep, RankTape
+from geartrain.training.core.compute_accounting import untimed
+from geartrain.training.core.context import BackgroundTask, Context, NodeSemaphore, Queue
+from geartrain.training.core.control_plane import REQUEST_LOG_NAME
+from geartrain.training.core.datagrams import DatagramEndpoint
+from geartrain.training.requests import StepRequest, saves_on_preemption
+from geartrain.training.task.rng import including_generator_of
+from geartrain.training.trace.rank_log import RunRecord, Span, StepLogEntry
+from geartrain.training.trainer import Trainer
+
+
+class SimulatedEngine(Engine):
+    """Engine that runs `main(ctx)` on every rank under a virtual clock.
+
+    Args:
+        compute: Estimates operator times. With None, computation takes no time.
+        cores: The most cores to compute on, which changes no result. Default: as many as PyTorch would use.
+        device: Where all ranks compute: "cpu", "cuda" or "mps". A GPU has its own operators, rounding and random
+            numbers, so results and times differ somewhat from those on the CPU.
+        timeout: Seconds of real time without progress before raising `RankFailed`. A deadlock is reported at once.
+    """
+
+    name: ClassVar[str] = "simulated"
+    capabilities: ClassVar[frozenset[str]] = frozenset({"virtual_time", "meta"})
+
+    def __init__(
+        self,
+        compute: ComputeModel | None = None,
+        *,
+        cores: int | None = None,
+        device: str = "cpu",
+        timeout: float = DEFAULT_TIMEOUT,
+    ) -> None:
+        check_device(device)
+        self._timeout = timeout
+        self._cores = cores
+        self._device = device
+        self._compute = compute
+
+    def with_compute(self, compute: ComputeModel) -> SimulatedEngine:
+        """Return this engine with another estimate of operator times."""
+        return SimulatedEngine(compute, cores=self._cores, device=self._device, timeout=self._timeout)
+
+    def run(
+        self,
+        main: Callable[[Context], Any],
+        cluster: Cluster,
+        *,
+        workers: int,
+        services: Sequence[ServicePlacement] = (),
+        seed: int = 0,
+        meta: bool = False,
+    ) -> RunRecord:
+        fault_schedule = FaultSchedule(cluster, Placement(cluster, workers, services).num_nodes, seed)
+        if isinstance(main, Trainer) and cluster.events and main.client_plan(workers).residents is None:
+            _check_events_name_workers(Placement(cluster, workers, services))
+        if isinstance(main, Trainer) and fault_schedule.changes_membership and not meta:
+            if main.has_changing_members:
+                return self._run_with_changing_members(main, Placement(cluster, workers, services), seed)
+
+            def run_generation(training: Trainer, placement: Placement, start_time: float) -> ElasticSegmentResult:
+                return self._run_generation(training, placement, seed, start_time)
+
+            return ElasticRun(main, cluster, workers, seed, run_generation).run()
+        return self._run(main, Placement(cluster, workers, services), seed, meta, abort_on_node_loss)
+
+    def record(self, trainer: Trainer, cluster: Cluster, *, workers: int) -> tuple[RunRecord, RecordedTraining | None]:
+        """Train on a cluster without injected faults. Also return a recording, if it holds for other networks."""
+        simulations = []
+
+        def start_recording(simulation: SimulationState) -> None:
+            simulation.tapes = [RankTape() for _ in range(simulation.placement.num_ranks)]
+            simulations.append(simulation)
+
+        placement = Placement(cluster, workers, tuple(trainer.services(workers)))
+        record = self._run(trainer, placement, trainer.seed, False, start_recording)
+        return record, recorded_training(trainer, record, simulations[0])
+
+    def replay(self, recording: RecordedTraining, cluster: Cluster, *, workers: int) -> RunRecord | None:
+        """Return what the recorded training gives on `cluster`, or None if it would train differently there.
+
+        The cluster must have the same machines as the recorded one, and no injected faults.
+        """
+        placement = Placement(cluster, workers, tuple(recording.trainer.services(workers)))
+        if placement.nodes != recording.nodes:
+            return None
+        simulations: list[SimulationState] = []
+
+        def play(ctx: Context) -> ReplayedLoop:
+            return TapePlayer(ctx, simulations[0]).play(recording.tapes[ctx.rank])
+
+        replayed = self._run(play, placement, recording.trainer.seed, True, simulations.append)
+        if replayed.interrupted:
+            return replayed
+        return retimed_record(recording, replayed, simulations[0])
+
+    def _run_with_changing_members(self, main: Trainer, placement: Placement, seed: int) -> RunRecord:
+        """Train while nodes come and go, without a restart; see `Roster`."""
+        followed = []
+
+        def follow_events(simulation: SimulationState) -> None:
+            availability = SimulatedAvailability(simulation)
+            simulation.availability = availability
+            followed.append(availability)
+
+        record = self._run(main, placement, seed, False, follow_events)
+        return replace(record, lost=followed[0].lost_workers())
+
+    def _run_generation(
+        self, main: Trainer, placement: Placement, seed: int, start_time: float
+    ) -> ElasticSegmentResult:
+        """Train until completion or until a node leaves or joins."""
+        lost: list[MembershipChange] = []
+
+        def schedule_faults(simulation: SimulationState) -> None:
+            simulation.elastic = True
+            schedule_membership_changes(
+                simulation, start_time, partial(_handle_membership_change, simulation, main, lost)
+            )
+
+        try:
+            return ElasticSegmentResult(self._run(main, placement, seed, False, schedule_faults))
+        except RunError as error:
+            if not lost:
+                raise
+            assert isinstance(error.record, RunRecord), "the errors of a simulated run carry its record"
+            return ElasticSegmentResult(error.record, lost[0])
+
+    def _run(
+        self,
+        main: Callable[[Context], Any],
+        placement: Placement,
+        seed: int,
+        meta: bool,
+        prepare: Callable[[SimulationState], None],
+    ) -> RunRecord:
+        """Simulate `main` on all ranks of `placement`. `prepare` sets up faults or a recording."""
+        explain = FailureExplainer()
+        simulation = explain.simulation = SimulationState(placement, explain, self._compute)
+        swappables: list[PerThreadGlobalState] = [] if meta else [PythonNumpyRngState(seed)]
+        accelerator_costs = None
+        if meta:
+            device = torch.device("meta")
+        elif self._device == "cpu":
+            device = torch.device("cpu")
+            simulation.compute_pool = ComputePool(self._cores or default_num_cores())
+        else:
+            device = open_device(self._device)
+            simulation.compute_pool = AcceleratorPool(device)
+            swappables.append(AcceleratorRngState(device, seed))
+            accelerator_costs = AcceleratorOpCosts()
+        ranks = RankThreads(simulation, seed, self._compute, swappables, accelerator_costs)
+        store = SimulatedStore(simulation)
+        explain.set_timeout(self._timeout)
+        prepare(simulation)
+
+        def body(rank: int) -> Callable[[], Any]:
+            def run_main() -> Any:
+                _init_default_group(simulation, store, rank)
+                ctx = SimulatedContext(ranks, rank, seed, device)
+                try:
+                    return main(ctx)
+                except SystemExit as system_exit:
+                    raise ctx.early_exit_error(system_exit) from system_exit
+
+            return run_main
+
+        with (
+            configure_process_for_simulation(),
+            host_gpus_hidden() if accelerator_costs is None else including_generator_of(device),
+            intercept_os_exit(lambda: current_sim_thread() is not None),
+            save_on_signals(simulation.preemption.request_save) if saves_on_preemption(main) else nullcontext(),
+        ):
+            for rank in range(simulation.placement.num_ranks):
+                ranks.start(rank, simulation.placement.role(rank), body(rank))
+            record = run_and_collect_logs(simulation, ranks.run)
+        if simulation.preemption.is_ctrl_c:
+            record.interrupted = "SIGINT"
+        if accelerator_costs is not None:
+            record.notes.extend(accelerator_costs.notes())
+        return record
+
+
+def _check_events_name_workers(placement: Placement) -> None:
+    """With more clients than workers, raise `ConfigurationError` for an event that is meant for a client's own node."""
+    cluster = placement.cluster
+    for event in cluster.events:
+        if next(resolve_fault_targets(cluster, event, placement.num_nodes), None) is None:
+            raise ConfigurationError(
+                f"an event names {event.link if event.node is None else event.node!r}, but the run has only "
+                f"{placement.num_nodes} nodes, whose workers run a new client in each round.\n"
+                "  to give each client its own node, use one worker per client, and draw them with participation"
+            )
+
+
+def _handle_membership_change(
+    simulation: SimulationState, main: Trainer, lost: list[MembershipChange], change: MembershipChange
+) -> None:
+    """Handle a node that fails, leaves or joins during training. Ranks already lost stay lost."""
+    placement = simulation.placement
+    ranks = [
+        rank
+        for rank in range(placement.num_ranks)
+        if placement.node(rank) == change.node and rank not in simulation.lost_ranks
+    ]
+    if change.kind == "dies" and _can_survive_loss(simulation, main, ranks):
+        kill_ranks(simulation, change, ranks, placement.cluster.recovery.detect / placement.cluster.event_time_scale)
+    elif change.kind == "dies" and ranks:
+        lost.append(change)
+        simulation.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
+    elif bool(ranks) == (change.kind == "leaves") and (ranks or main.strategy.on_resize != "refused"):
+        # As in a real run, workers join between two periods, when all have the same model.
+        waits_for_period = change.kind == "joins" and main.on_lost_worker == "survives"
+        period = main.strategy.steps_per_period if waits_for_period else 1
+        get_log_buffer(simulation, REQUEST_LOG_NAME).add(simulation.scheduler, StepRequest("resize", period=period))
+
+
+def _can_survive_loss(simulation: SimulationState, main: Trainer, ranks: Sequence[int]) -> bool:
+    """Return whether training survives losing `ranks`, which must be workers and not the last ones."""
+    workers = simulation.placement.num_workers
+    return (
+        main.on_lost_worker == "survives"
+        and bool(ranks)
+        and max(ranks) < workers
+        and len(simulation.lost_ranks) + len(ranks) < workers
+    )
+
+
+def _init_default_group(simulation: SimulationState, store: SimulatedStore, rank: int) -> None:
+    """Initialize the default process group, which contains all workers."""
+    workers = simulation.worker_ranks
+    if rank < len(workers):
+        set_default_group(make_group(simulation, "workers", workers, rank), "workers", BACKEND, workers, store)
+
+
+class SimulatedContext(Context):
+    """Gives a simulated rank access to its process groups, virtual clock, RNGs and background tasks.
+
+    Create it in the rank's thread, after the default process group.
+
+    Args:
+        ranks: The run's rank manager.
+        rank, seed, device: See `Context`.
+    """
+
+    def __init__(self, ranks: RankThreads, rank: int, seed: int, device: torch.device) -> None:
+        self._ranks = ranks
+        self._simulation = ranks.simulation
+        self._scheduler = ranks.simulation.scheduler
+        placement = self._simulation.placement
+        self._state: RankState = self._simulation.ranks[rank]
+        self.rank = rank
+        self.world_size = placement.num_ranks
+        self.num_workers = placement.num_workers
+        self.role = placement.role(rank)
+        self.seed = seed
+        self.uses_meta_tensors = device.type == "meta"
+        self.nodes = placement.nodes
+        self.on_local_cluster = placement.cluster.name == LOCAL_CLUSTER_NAME
+        self.device = device
+        self.clock = _SimulatedClock(self)
+        self.trace = _SimulatedTraceRecorder(self)
+        self._generators: dict[str, torch.Generator] = {}
+        self.control_plane = SimulatedControlPlane(
+            self, self._simulation, self._state, self._generators, ranks.speed_sampler(rank)
+        )
+        self._notifier = QueueNotifier(self._simulation)
+        self._num_groups = self._num_datagrams = self._num_memories = 0
+        if rank < placement.num_workers:
+            world = dist.group.WORLD
+            assert world is not None, "the default process group is initialized"
+            self.workers = world
+        self.everyone = self._register_group("everyone", self._simulation.all_ranks)
+        self._state.context = self
+
+    @property
+    def has_own_gpu(self) -> bool:
+        return False
+
+    def early_exit_error(self, system_exit: SystemExit) -> RankFailed:
+        """Return the error to raise when a rank calls `sys.exit` instead of returning, as for a real process."""
+        step_suffix = "" if self._state.step is None else f" in step {self._state.step}"
+        return RankFailed(
+            f"rank {self.rank} ({self.role}) exited early{step_suffix}, with {describe_exit_status(system_exit.code)}; "
+            "a rank must return from its program"
+        )
+
+    def _register_group(self, name: str, ranks: tuple[int, ...]) -> SimulatedGroup:
+        group = make_group(self._simulation, name, ranks, ranks.index(self.rank))
+        add_group_to_world(group, name, BACKEND, ranks)
+        return group
+
+    def rng(self, purpose: str) -> torch.Generator:
+        generator = self._generators.get(purpose)
+        if generator is None:
+            generator = self._generators[purpose] = torch.Generator("cpu" if self.uses_meta_tensors else self.device)
+            generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
+        return generator
+
+    def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
+        self._num_groups += 1
+        name = f"group-{self._num_groups}"
+        return self._register_group(name, tuple(ranks)) if self.rank in ranks else None
+
+    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+        now = self._scheduler.run_earlier_events().now
+        thread = self._ranks.spawn_background_task(self._state, name, fn, daemon, now)
+        return SimulatedBackgroundTask(self._simulation, thread)
+
+    def queue(self) -> Queue:
+        return SimulatedQueue(self._notifier)
+
+    def recv_any(self, buffer: torch.Tensor, group: dist.ProcessGroup, tag: int = 0) -> int:
+        work: Any = group.recv_anysource([buffer], tag)
+        work.wait()
+        return int(work.source_rank())
+
+    def datagrams(self, size: int) -> DatagramEndpoint:
+        self._scheduler.depends_on_timing = True
+        self._num_datagrams += 1
+        return SimulatedDatagrams(self._simulation, f"datagrams-{self._num_datagrams}", self.rank)
+
+    def tensor_shared_within_node(self, like: torch.Tensor, *, whole_machine: bool = False) -> torch.Tensor:
+        self._scheduler.depends_on_timing = True
+        self._num_memories += 1
+        key = (self._ranks_sharing_memory(whole_machine)[0], self._num_memories)
+        with untimed():
+            shared_tensor = self._simulation.shared_tensors.setdefault(key, torch.zeros_like(like))
+            # Each rank needs its own tensor object, because autograd keeps a version counter per tensor.
+            alias = torch.empty_like(like)
+            alias.set_(shared_tensor.untyped_storage(), 0, shared_tensor.shape, shared_tensor.stride())
+            return alias
+
+    def semaphores(self, count: int) -> Sequence[NodeSemaphore]:
+        self._scheduler.depends_on_timing = True
+        self._num_memories += 1
+        key = ("semaphores", self._num_memories)
+        shared_values = self._simulation.shared_values
+        if key not in shared_values:
+            shared_values[key] = [SimulatedSemaphore(self._simulation) for _ in range(count)]
+        semaphores: list[SimulatedSemaphore] = shared_values[key]
+        return semaphores
+
+    def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
+        thread = self._scheduler.current_thread()
+        if phase == "end" and self._state.overlap.factor:
+            # Only the rank's own transfers slow it down. Without any, it may go on with its tensors still in the cache.
+            shares_memory = self._state.has_spawned or bool(self._simulation.shared_tensors)
+            if shares_memory or self._state.has_pending_communication():
+                self._scheduler.run_earlier_events()
+            thread.now += self._state.overlap.pop_compute_delay()
+        if thread.tape is not None:
+            thread.tape.add(MarkStep(step, phase))
+        now = thread.now
+        steps = self._state.log.steps
+        if phase == "begin":
+            self._state.limit_log(now)
+            self._ranks.speed_sampler(self.rank).resample()
+            self._state.step = step
+            if self.role == "worker":  # whose host does not run ahead during an evaluation or a checkpoint
+                thread.host_time = now
+            steps.append(StepLogEntry(step, now, values=dict(values)))
+        else:
+            thread.host_time = now
+            steps[-1].end = now
+            steps[-1].values.update(values)
+
+
+class _SimulatedClock:
+    def __init__(self, ctx: SimulatedContext) -> None:
+        self._simulation = ctx._simulation
+
+    def now(self) -> float:
+        return self._simulation.scheduler.thread_time()
+
+    def sleep(self, seconds: float) -> None:
+        self._simulation.sleep(seconds)
+
+
+class _SimulatedTraceRecorder:
+    def __init__(self, ctx: SimulatedContext) -> None:
+        self._scheduler = ctx._scheduler
+        self._log = ctx._state.log
+
+    @contextmanager
+    def span(self, name: str) -> Iterator[None]:
+        thread = self._scheduler.current_thread()
+        begin = thread.now
+        if thread.tape is not None:
+            thread.tape.add(MarkSpan(name, "begin"))
+        try:
+            yield
+        finally:
+            if thread.tape is not None:
+                thread.tape.add(MarkSpan(name, "end"))
+            self._log.spans.append(Span(begin, thread.now, name, thread.name))
+
+    def count(self, name: str, value: float) -> None:
+        self._log.counts[name] = self._log.counts.get(name, 0.0) + value

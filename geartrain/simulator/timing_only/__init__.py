@@ -1,0 +1,1 @@
+"""Simulated training of a workload, which has costs but no weights or data."""

@@ -1,7 +1,0 @@
-"""Imports all built-in strategies and tasks, so that the ranks of a fork server need not each load their own."""
-
-from geartrain.models.tasks.registry import TASKS
-from geartrain.strategies.registry import STRATEGY_REGISTRY
-
-STRATEGY_CLASSES = [STRATEGY_REGISTRY[name].kind for name in STRATEGY_REGISTRY.builtin]
-TASK_CLASSES = [TASKS[name] for name in TASKS.builtin]

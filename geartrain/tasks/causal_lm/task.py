@@ -1,0 +1,286 @@
+"""`CausalLM`, the task that fine-tunes a pretrained Hugging Face causal language model."""
+
+from __future__ import annotations
+
+import importlib.util
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from geartrain.common.errors import TaskError
+from geartrain.common.input_files import read_text, record_input_file
+from geartrain.simulator.models.hf_config_file import load_transformers_config
+from geartrain.tasks.causal_lm.documents import Document, load_documents
+from geartrain.tasks.causal_lm.packing import IGNORE_INDEX, PackedSequences, pack, separates_documents
+from geartrain.tasks.downloads import no_progress_bars
+from geartrain.training.task.definition import Task
+
+_DEFAULT_SEQ_LEN = 1024
+_EVAL_FRACTION = 0.05
+_MAX_EVAL_DOCUMENTS = 512
+_TOKENS_PER_EVAL_BATCH = 1024
+
+
+@dataclass(frozen=True, kw_only=True)
+class CausalLM(Task):
+    """Fine-tune a Hugging Face causal language model on text or conversations.
+
+    A record has "messages", or "prompt" and "completion", or "text"; a text file is one record. Conversations are
+    rendered with the tokenizer's chat template. The loss covers the assistant's turns, the completion, or all of a
+    text. Training uses float32 weights, AdamW without decay on biases and norms, and clips gradients to norm 1.
+
+    Args:
+        model: Name on the Hugging Face Hub, or a local folder, with a model and its tokenizer. Its code is never run.
+        data: A text, JSON, JSONL or Parquet file, or a pattern like "chats/*.jsonl", of at most 1 GiB in all.
+        eval_data: The same for evaluation. Default: the last 5% of the documents in `data`, at most 512, are held out.
+        seq_len: Most tokens per sequence. 0 selects 1,024, or the model's limit if that is lower. Longer texts are
+            split, and longer conversations are truncated.
+        packing: Put several documents into one sequence. They do not attend to each other.
+        chat_template: A Jinja file that replaces the tokenizer's chat template, also in the saved model.
+        lr: Peak learning rate. 0 selects 5e-5, or 2e-4 with LoRA.
+        weight_decay: AdamW's weight decay.
+        warmup_steps: Steps over which the learning rate rises linearly from zero.
+        decay_steps: The step at which the learning rate has fallen linearly to zero. 0 keeps it constant.
+        lora_rank: If positive, train only LoRA adapters of this rank, using PEFT.
+        lora_alpha: The adapters' output is scaled by this over the rank. 0 selects twice the rank.
+        lora_dropout: Dropout probability of the adapters' input.
+        lora_targets: Names of the modules that get adapters, like "q_proj+v_proj".
+        bf16: Compute in bfloat16 mixed precision.
+
+    Raises:
+        TaskError: If an option is invalid, a library is missing, or the model or data cannot be loaded.
+    """
+
+    name = "causal-lm"
+    source = "your model and data: causal-lm:model=NAME,data=FILE"
+    batch_per_worker = 8
+
+    model: str = field(default="", metadata={"downloads": True})
+    data: str = ""
+    eval_data: str = ""
+    seq_len: int = 0
+    packing: bool = True
+    chat_template: str = ""
+    lr: float = field(default=0.0, metadata={"hyperparameter": True})
+    weight_decay: float = field(default=0.01, metadata={"hyperparameter": True})
+    warmup_steps: int = field(default=0, metadata={"hyperparameter": True})
+    decay_steps: int = field(default=0, metadata={"hyperparameter": True})
+    lora_rank: int = 0
+    lora_alpha: float = 0.0
+    lora_dropout: float = 0.0
+    lora_targets: str = "all-linear"
+    bf16: bool = False
+
+    def __post_init__(self) -> None:
+        self._check_options()
+        seq_len = self._resolve_seq_len()
+        train_documents, eval_documents, notes = self._load_documents(seq_len)
+        train_data = self._to_sequences(train_documents, seq_len)
+        eval_data = self._to_sequences(eval_documents, seq_len)
+        object.__setattr__(self, "notes", tuple(notes))
+        object.__setattr__(self, "_is_packed", train_data.has_shared_sequences or eval_data.has_shared_sequences)
+        super().__init__(
+            model=self._load_model,
+            train_data=train_data,
+            eval_data=eval_data,
+            eval_batch_size=max(1, _TOKENS_PER_EVAL_BATCH // seq_len),
+            loss=_token_loss,
+            optimizer=self._make_optimizer,
+            lr_scheduler=self._make_scheduler,
+            max_grad_norm=1.0,
+            autocast=torch.bfloat16 if self.bf16 else None,
+        )
+
+    def _check_options(self) -> None:
+        if not (self.model and self.data):
+            raise TaskError("causal-lm needs a model and data, e.g. causal-lm:model=distilbert/distilgpt2,data=a.txt")
+        for option in ("seq_len", "lr", "weight_decay", "warmup_steps", "decay_steps", "lora_rank", "lora_alpha"):
+            if getattr(self, option) < 0:
+                raise TaskError(f"causal-lm: {option}={getattr(self, option)} is negative; give 0 or more")
+        if self.seq_len == 1:
+            raise TaskError("causal-lm: seq_len=1 leaves no token to predict; give at least 2")
+        if 0 < self.decay_steps <= self.warmup_steps:
+            raise TaskError(f"causal-lm: decay_steps={self.decay_steps} must exceed warmup_steps={self.warmup_steps}")
+        if not 0 <= self.lora_dropout < 1:
+            raise TaskError(f"causal-lm: lora_dropout={self.lora_dropout} is no probability; give 0 to below 1")
+        for option in ("lora_alpha", "lora_dropout", "lora_targets"):
+            if not self.lora_rank and getattr(self, option) != getattr(CausalLM, option):
+                raise TaskError(f"causal-lm: {option} has no effect without adapters; add lora_rank=N")
+        libraries = ["transformers", "datasets"]
+        if self.lora_rank:
+            libraries.append("peft")
+        for library in libraries:
+            if importlib.util.find_spec(library) is None:
+                raise TaskError(f"causal-lm needs {library}: pip install {' '.join(libraries)}")
+
+    def _resolve_seq_len(self) -> int:
+        limit = getattr(self._load_config(), "max_position_embeddings", None)
+        if not limit or limit < 0:
+            return self.seq_len or _DEFAULT_SEQ_LEN
+        if self.seq_len > limit:
+            raise TaskError(f"causal-lm: seq_len={self.seq_len} is too long for {self.model}; give at most {limit}")
+        return self.seq_len or min(_DEFAULT_SEQ_LEN, limit)
+
+    def _load_config(self) -> Any:
+        from transformers.utils import cached_file
+
+        with self._explain_load_errors():
+            path = cached_file(self.model, "config.json")
+            if path is None:
+                raise FileNotFoundError("it has no config.json")
+        config = load_transformers_config(Path(path))
+        if getattr(config, "quantization_config", None):  # it would import a library, or download kernels
+            raise TaskError(f"causal-lm trains float32 weights, but {self.model} is quantized; give the original model")
+        config.name_or_path = self.model
+        return config
+
+    def _from_pretrained(self, auto_class: str, **options: Any) -> Any:
+        import transformers
+
+        config = self._load_config()
+        loader = getattr(transformers, auto_class)
+        with self._explain_load_errors():
+            return loader.from_pretrained(self.model, config=config, trust_remote_code=False, **options)
+
+    @contextmanager
+    def _explain_load_errors(self) -> Iterator[None]:
+        try:
+            with no_progress_bars():
+                yield
+        except (OSError, ValueError) as error:
+            raise TaskError(
+                f"causal-lm cannot load model={self.model}: {str(error).partition(chr(10))[0]}\n"
+                "  give the name of a causal language model on the Hugging Face Hub, or a folder with one"
+            ) from error
+
+    def _load_tokenizer(self) -> Any:
+        tokenizer = self._from_pretrained("AutoTokenizer")
+        if self.chat_template:
+            tokenizer.chat_template = read_text(self.chat_template, "chat template", TaskError)
+            record_input_file(self.chat_template)
+        return tokenizer
+
+    def _load_documents(self, seq_len: int) -> tuple[list[Document], list[Document], list[str]]:
+        """Return the documents for training and for evaluation, and notes on what was left out."""
+        tokenizer = self._load_tokenizer()
+        documents, notes = load_documents(self.data, tokenizer, seq_len)
+        if self.eval_data:
+            eval_documents, eval_notes = load_documents(self.eval_data, tokenizer, seq_len)
+            return documents, eval_documents, notes + eval_notes
+        if len(documents) == 1:
+            raise TaskError(
+                f"causal-lm: {self.data!r} has one document of {len(documents[0])} tokens, so none can be held out; "
+                "give more data, a smaller seq_len, or eval_data"
+            )
+        held_out = min(max(1, int(_EVAL_FRACTION * len(documents))), _MAX_EVAL_DOCUMENTS)
+        return documents[:-held_out], documents[-held_out:], notes
+
+    def _to_sequences(self, documents: list[Document], seq_len: int) -> PackedSequences:
+        if self.packing:
+            return PackedSequences(pack(documents, seq_len))
+        return PackedSequences([[document] for document in documents])
+
+    def check_model(self) -> None:
+        """Raise `TaskError` if the adapters do not fit the model, or if it mixes the documents of a sequence."""
+        if self.lora_rank:
+            with torch.device("meta"):
+                self._load_model()
+        if vars(self)["_is_packed"] and not self._separates_documents:
+            raise TaskError(
+                f"causal-lm: {self.model} lets packed documents see each other, as recurrent layers do; "
+                "give packing=false"
+            )
+
+    def schedule_steps(self) -> int | None:
+        return self.decay_steps or None
+
+    def warnings_for_steps(self, steps: int) -> list[str]:
+        if not 0 < self.decay_steps < steps:
+            return []
+        return [f"steps {self.decay_steps + 1} to {steps} have a learning rate of 0; give decay_steps={steps}"]
+
+    @cached_property
+    def _separates_documents(self) -> bool:
+        # In the stored precision, the weights are mapped from their files instead of copied.
+        return separates_documents(self._from_pretrained("AutoModelForCausalLM", dtype="auto"))
+
+    def _load_model(self) -> nn.Module:
+        from transformers import AutoModelForCausalLM
+
+        model: nn.Module
+        if torch.get_default_device().type == "meta":  # only the structure is needed, and from_pretrained rejects it
+            config = self._load_config()
+            model = AutoModelForCausalLM.from_config(config, dtype=torch.float32, trust_remote_code=False)
+        else:
+            model = self._from_pretrained("AutoModelForCausalLM", dtype=torch.float32)
+        if self.lora_rank:
+            model = self._add_adapters(model)
+        return model.train()
+
+    def _add_adapters(self, model: Any) -> nn.Module:
+        from peft import LoraConfig, get_peft_model
+
+        targets: str | list[str] = self.lora_targets
+        if self.lora_targets != "all-linear":
+            targets = self.lora_targets.split("+")
+            self._check_lora_targets(model, targets)
+        options: dict[str, Any] = {
+            "r": self.lora_rank,
+            "lora_alpha": self.lora_alpha or 2 * self.lora_rank,
+            "lora_dropout": self.lora_dropout,
+            "target_modules": targets,
+        }
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT sets it by itself for GPT-2's layers
+            try:
+                adapted: nn.Module = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", **options))
+            except ValueError as error:
+                reason = str(error).partition("\n")[0]
+                raise TaskError(f"causal-lm: PEFT rejects lora_targets={self.lora_targets}: {reason}") from error
+        return adapted
+
+    def _check_lora_targets(self, model: nn.Module, targets: list[str]) -> None:
+        """Raise `TaskError` for a name that matches no module. PEFT ignores it if another name matches."""
+        layers = [name for name, module in model.named_modules() if _has_matrix(module)]
+        for target in targets:
+            if not any(f".{name}".endswith(f".{target}") for name in layers):
+                known = dict.fromkeys(name.rpartition(".")[2] for name in layers)
+                raise TaskError(
+                    f"causal-lm: {self.model} has no layer {target!r} for lora_targets; it has {', '.join(known)}"
+                )
+
+    def _make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        groups = [
+            {"params": [p for p in parameters if p.dim() > 1], "weight_decay": self.weight_decay},
+            {"params": [p for p in parameters if p.dim() <= 1], "weight_decay": 0.0},
+        ]
+        return torch.optim.AdamW(groups, lr=self.lr or (2e-4 if self.lora_rank else 5e-5))
+
+    def _make_scheduler(self, optimizer: torch.optim.Optimizer) -> LRScheduler:
+        from transformers import get_scheduler
+
+        shape = "linear" if self.decay_steps else "constant_with_warmup"
+        scheduler: LRScheduler = get_scheduler(shape, optimizer, self.warmup_steps, self.decay_steps)
+        return scheduler
+
+    def save_assets(self, folder: Path) -> None:
+        self._load_tokenizer().save_pretrained(folder)
+
+
+def _has_matrix(module: nn.Module) -> bool:
+    return any(parameter.dim() > 1 for parameter in module.parameters(recurse=False))
+
+
+def _token_loss(model: nn.Module, batch: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+    """Return the mean loss and the number of labels, so that every label weighs the same on all workers."""
+    num_labels = (batch["labels"] != IGNORE_INDEX).sum()
+    return model(**batch, use_cache=False).loss, num_labels

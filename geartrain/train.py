@@ -1,0 +1,267 @@
+"""Implements `geartrain.train`, which trains a task with one strategy and returns the model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from geartrain.common.aliases import accepts_ranks
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.common.output_files import check_not_user_files, output_folder
+from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.run.arguments import StrategyLike, check_positive_number, resolve_strategy
+from geartrain.run.callbacks import callbacks_of_rank_zero
+from geartrain.run.config import DistributionOptions, TrainConfig, option_values, takes_fields_of
+from geartrain.run.config_file import CONFIG_FILE, format_config, read_saved_config
+from geartrain.run.engines import select_device
+from geartrain.run.epochs import steps_of_epochs
+from geartrain.run.execute import OUTPUT_NAMES, execute
+from geartrain.run.host_disks import find_disks, share_best_checkpoint, share_newest_checkpoint
+from geartrain.run.initial_weights import with_weights_of_first_host
+from geartrain.run.options import RunOptions
+from geartrain.run.preflight import Preflight
+from geartrain.run.preparation import checkpoint_retention
+from geartrain.run.rank_agreement import agree_on_runs
+from geartrain.run.resume import CHECKPOINT_DIR, with_resume_point
+from geartrain.run.run import Run, unchecked_copy
+from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
+from geartrain.simulator.timing_only.task import TimingOnlyTask
+from geartrain.training.callbacks import EarlyStopping
+from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
+from geartrain.training.checkpoint.files import list_checkpoints
+from geartrain.training.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
+from geartrain.training.compilation import check_can_compile
+from geartrain.training.results.run_result import RunResult
+from geartrain.training.rounds import short_round_warnings
+from geartrain.training.task.definition import Task
+from geartrain.training.task.dry_run import check_has_metric, is_builtin, validate_task
+from geartrain.training.trace.run_files import RUN_FILE
+from geartrain.tuning.conformance.trial import TaskTrial
+
+
+@accepts_ranks
+@takes_fields_of(TrainConfig)
+def train(config: TrainConfig) -> RunResult:
+    """Train a task with one strategy and return the trained model.
+
+    Under torchrun, srun, mpirun or Ray Train, call this in every process. Each one trains as one rank, with servers
+    last, and receives the result. They must give the same task and options, except that streams may be shards.
+
+    Args:
+        task: A `Task`, the name of a built-in task, or "FILE.py:NAME".
+
+    Raises:
+        ConfigurationError: If an argument is invalid, or if `out` holds a run that would be lost.
+        RunError: If a rank fails or hangs, or if the loss diverges. The checkpoints are kept.
+        PreemptedError: After SIGTERM or SIGUSR1. Call again with `resume=True`.
+        KeyboardInterrupt: After Ctrl-C, once the checkpoint is saved. A second Ctrl-C does not wait for it.
+
+    Example:
+        >>> result = train("digits", workers=2, steps=5, engine="simulated", cluster="ethernet-10g")
+        >>> result.model.head
+        Linear(in_features=64, out_features=10, bias=True)
+    """
+    options = RunOptions.for_training(config)
+    with join_launch(config.timeout, config.engine) as launch:
+        options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))
+        distribution = option_values(config, DistributionOptions)
+        if config.workers is None:
+            distribution["workers"] = default_num_workers(config.engine, config.device, config.strategy)
+        if config.strategy is None and config.lighthouse is not None:  # even one worker has peers
+            distribution["strategy"] = "ddp"
+        run = Run(task=config.task, **distribution)
+        with open_training(run, options, config) as (run, options, preflight):
+            num_idle = launch.size - run.workers - len(run.strategy.roles(run.workers).services)
+            if num_idle > 0:
+                preflight = preflight.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")
+            return execute(run, options, preflight)
+
+
+def default_num_workers(engine: str, device: str | None = None, strategy: StrategyLike | None = None) -> int:
+    """Return the launched processes less the strategy's servers, else the number of GPUs in a real run, else 1."""
+    launch = current_launch(engine)
+    if launch.is_launched:
+        workers = launch.size
+        if strategy is not None:
+            roles = resolve_strategy(strategy).roles
+            while workers > 1 and workers + len(roles(workers).services) > launch.size:
+                workers -= 1
+        return workers
+    return max(torch.cuda.device_count(), 1) if engine == "real" and device != "cpu" else 1
+
+
+@contextmanager
+def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterator[tuple[Run, RunOptions, Preflight]]:
+    """Check a training and lock its folder. Yield the arguments of `execute`, completed from the last checkpoint."""
+    launch = current_launch(run.engine)
+    given_task = run.task
+    if given_task is not None and not isinstance(given_task, TimingOnlyTask):
+        run = unchecked_copy(run, task=with_weights_of_first_host(launch, given_task, options.seed))
+    (run,) = agree_on_runs([run], options)
+    task = run.task
+    assert task is not None and given_task is not None, "training requires a task"
+    if isinstance(task, TimingOnlyTask):
+        raise ConfigurationError(f"{task.name} is a workload, which has no weights or data; give a task")
+    options.check(run)
+    preflight = Preflight()
+    if launch.shapes_only:
+        options = _for_shapes_only(options)
+        preflight = preflight.with_notes(
+            "only shapes are simulated, so nothing is resumed or saved, and the returned model is untrained"
+        )
+    if run.engine == "real":
+        device = select_device(options.device, run.workers)  # fails before the folder is touched
+        if options.compile:
+            check_can_compile(device)
+
+    disks = SHARED_DISK
+    if options.out is not None or options.keep_model:
+        disks = find_disks(launch, options.out)
+    if disks.are_separate and run.workers < launch.size:
+        raise shared_storage_error(f"only {run.workers} of the {launch.size} processes are workers with a replica")
+
+    with ExitStack() as stack:
+        if disks.is_leader(launch.rank):
+            stack.enter_context(
+                output_folder(options.out, OUTPUT_NAMES, resume=options.resume, overwrite=options.overwrite)
+            )
+        if disks.is_leader(launch.rank) and options.out is not None:
+            # Not among the results: a run that failed before its first checkpoint can simply be started again.
+            check_not_user_files(options.out, [CONFIG_FILE])
+        if options.resume:
+            preflight = _resume_or_start(launch, disks, options)
+        if preflight.start and config.batch is None:
+            run = replace(run, batch=preflight.start.run.get("batch", run.batch))
+        if preflight.start and options.lr_scale is None:
+            options = _with_saved_lr_scale(launch, disks, options)
+            if options.lr_scale is not None:
+                config = replace(config, lr_scale=options.lr_scale)
+                preflight = preflight.with_notes(f"as before, the learning rates are scaled by {options.lr_scale:g}")
+        if preflight.start and options.keep_best is None:
+            options = _with_saved_keep_best(launch, disks, options)
+            if options.keep_best is not None:
+                config = replace(config, keep_best=options.keep_best, evaluate_every=options.evaluate_every)
+                preflight = preflight.with_notes(
+                    f"as before, the model with the best {options.keep_best} is kept, "
+                    f"evaluating every {options.evaluate_every} step(s)"
+                )
+        if preflight.start and options.out is not None and options.keep_best is not None and disks.are_separate:
+            share_best_checkpoint(launch, disks, options.out, checkpoint_retention(run, options))
+        with report_user_errors():
+            warnings = validate_task(
+                task,
+                run.batch,
+                options.seed,
+                splits_batch=run.workers > 1,
+                has_microbatches=run.strategy.may_use_microbatches(run.workers),
+            )
+            strategy_notes = run.strategy.warnings_for_task(task)
+            if options.keep_best is not None:
+                check_has_metric(task, Option("keep_best", options.keep_best), options.keep_best, options.seed)
+            for callback in options.callbacks:
+                if isinstance(callback, EarlyStopping) and callback.metric != "loss":
+                    check_has_metric(task, f"EarlyStopping({callback.metric!r})", callback.metric, options.seed)
+            if options.epochs is not None:
+                steps, epoch_notes = steps_of_epochs(options, run)
+                options = replace(options, steps=steps)
+                preflight = preflight.with_notes(*epoch_notes)
+            warnings = (*warnings, *task.warnings_for_steps(options.steps))
+            warnings = (*warnings, *short_round_warnings(run.strategy, options.steps))
+        preflight = replace(preflight, warnings=warnings, config_file=format_config(config, run))
+        if not is_builtin(task) and not launch.is_simulated:  # a simulated process cannot start another simulation
+            tried = launch.on_rank_zero(lambda: _with_trial_findings(given_task, run, options, preflight))
+            preflight = replace(tried, start=preflight.start)  # each host has its own checkpoint
+        yield run, options, replace(preflight, disks=disks).with_notes(*strategy_notes)
+
+
+def _with_trial_findings(task: Task, run: Run, options: RunOptions, preflight: Preflight) -> Preflight:
+    trial = TaskTrial(
+        task=task,
+        run=run,
+        seed=options.seed,
+        saves_checkpoints=options.out is not None and bool(options.checkpoint_every),
+        is_resumed=preflight.start is not None,
+    )
+    for finding in trial.findings():
+        if finding.is_warning:
+            preflight = replace(preflight, warnings=(*preflight.warnings, finding.message))
+        else:
+            preflight = preflight.with_notes(finding.message)
+    return preflight
+
+
+def _for_shapes_only(options: RunOptions) -> RunOptions:
+    """Return the options without files or trackers. Made-up weights and losses must not replace those of a real run."""
+    return replace(
+        options,
+        shapes_only=True,
+        keep_model=False,
+        out=None,
+        checkpoint_every=0,
+        keep_checkpoints=TrainConfig.keep_checkpoints,
+        keep_best=None,
+        resume=False,
+        overwrite=False,
+        log_to=(),
+    )
+
+
+def _with_saved_lr_scale(launch: LaunchedJob, disks: Disks, options: RunOptions) -> RunOptions:
+    """Return the options with the `lr_scale` of the resumed run, if it had one."""
+    assert options.out is not None, "resuming needs a folder"
+    own = read_saved_config(options.out) if disks.is_leader(launch.rank) else {}
+    for saved in launch.all_gather(own.get("lr_scale")):
+        if saved is not None:
+            check_positive_number("lr_scale", saved)
+            return replace(options, lr_scale=float(saved))
+    return options
+
+
+def _with_saved_keep_best(launch: LaunchedJob, disks: Disks, options: RunOptions) -> RunOptions:
+    """Return the options with the `keep_best` of the resumed run, whose best model would otherwise be deleted."""
+    assert options.out is not None, "resuming needs a folder"
+    own = read_saved_config(options.out) if disks.is_leader(launch.rank) else {}
+    settings = {name: own[name] for name in ("keep_best", "evaluate_every") if name in own}
+    saved = next((each for each in launch.all_gather(settings) if "keep_best" in each), {})
+    if "keep_best" not in saved or not options.checkpoint_every:
+        return options
+    evaluate_every = options.evaluate_every or saved.get("evaluate_every", 0)
+    return replace(options, keep_best=saved["keep_best"], evaluate_every=evaluate_every)
+
+
+def _resume_or_start(launch: LaunchedJob, disks: Disks, options: RunOptions) -> Preflight:
+    """Find the checkpoint to resume from, if there is one.
+
+    Raises:
+        ConfigurationError: If there is none, and starting from the first step would replace earlier work.
+    """
+    folder = options.out
+    assert folder is not None, "resuming needs a folder"
+    if disks.are_separate:
+        own = with_resume_point(Preflight(), folder) if disks.is_leader(launch.rank) else Preflight()
+        preflight = share_newest_checkpoint(launch, disks, folder, own)
+    else:
+        preflight = launch.on_rank_zero(lambda: with_resume_point(Preflight(), folder))
+    if preflight.start:
+        return preflight
+    with launch.together():
+        if disks.is_leader(launch.rank):
+            _check_nothing_is_lost(folder, preflight)
+    start = "starting at step 1"
+    if options.lighthouse is not None:
+        start = "starting where the other hosts are, or at step 1 if they have not begun"
+    return Preflight(notes=(f"{str(folder)!r} has no checkpoint to resume; {start}",))
+
+
+def _check_nothing_is_lost(folder: Path, preflight: Preflight) -> None:
+    has_results = any((folder / name).exists() for name in (MODEL_DIR, WEIGHTS_DIR, RUN_FILE))
+    if has_results or list_checkpoints(folder / CHECKPOINT_DIR):
+        reason = preflight.notes[0] if preflight.notes else f"{str(folder)!r} has results, but no checkpoint"
+        raise ConfigurationError(
+            "cannot resume: {}\n  start again with {}, or in another folder", reason, Option("overwrite", True)
+        )

@@ -1,0 +1,1 @@
+"""Finds the structure of a model: its blocks, and the layers that can be sharded."""

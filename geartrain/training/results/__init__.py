@@ -1,0 +1,1 @@
+"""The result of a training run, and its files."""

@@ -1,0 +1,1 @@
+"""Sends metrics to TensorBoard, Weights & Biases and MLflow."""

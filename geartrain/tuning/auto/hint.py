@@ -1,0 +1,63 @@
+"""What `auto` would gain over `ddp`, estimated from the times of `ddp`'s own steps, without any further traffic."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from geartrain.common.units import format_time
+from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
+from geartrain.simulator.compute.models import Roofline
+from geartrain.training.core.compute_accounting import untimed
+from geartrain.training.core.exchange_timer import StepSplit
+from geartrain.training.task.definition import Task
+from geartrain.tuning.auto import rule
+from geartrain.tuning.auto.choice import AutoJob, choose
+from geartrain.tuning.auto.hosts import Hosts, untraced_workload, with_step_times
+
+_AMPLE_MEMORY = 2**50
+
+
+def describe_gain(
+    model: nn.Module, split: StepSplit, num_workers: int, task: Task | None = None, steps: int | None = None
+) -> str | None:
+    """Return the hint, or None unless most of the step is communication and `auto` would shorten it.
+
+    Args:
+        model: Only the shapes of its parameters are used.
+        task, steps: See `AutoJob`.
+    """
+    if num_workers == 1 or not split.is_mostly_communication:
+        return None
+    # The bandwidth at which a ring would take as long as the exchange did.
+    gradient_bytes = sum(parameter.nbytes for parameter in model.parameters() if parameter.requires_grad)
+    bandwidth = 2 * (num_workers - 1) / num_workers * gradient_bytes / split.communication
+    hosts = Hosts(
+        nodes=tuple(range(num_workers)),
+        step_times=(max(split.compute, 1e-9),) * num_workers,
+        memory=_AMPLE_MEMORY,
+        has_gpus=split.on_gpu,
+        network=MeasuredLink(latency=0.0, bandwidth=bandwidth),
+    )
+    workload = untraced_workload(model, hosts.device, max(split.compute, 1e-9))
+    compute_model = Roofline()
+    job = AutoJob(
+        workload=workload,
+        placement=with_step_times(hosts.cluster(), hosts, workload, compute_model),
+        batch=num_workers,
+        compute_model=compute_model,
+        task=task,
+        steps=steps,
+        builds_model=False,
+    )
+    with untimed():
+        choice = choose(job)
+    step_time = split.compute + split.communication
+    if choice.step_time is None or rule.MIN_GAIN * choice.step_time > step_time:
+        return None
+    text = (
+        f"ddp waits for gradients in {split.communication / step_time:.0%} of its step. If the links are the cause, "
+        f"the strategy auto would take about {format_time(choice.step_time)} a step instead of {format_time(step_time)}"
+    )
+    if choice.strategy.effect != "exact":
+        text += ". That is a gain in step time: it would send less, and may need more steps"
+    return text

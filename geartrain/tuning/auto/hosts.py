@@ -1,0 +1,232 @@
+"""Measures real hosts and their links, and describes them as a cluster for the strategies' cost models."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from geartrain.common.units import format_bandwidth, format_time
+from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink, RankPair, measure_sustained_link
+from geartrain.simulator.cluster.device import Device, load_device
+from geartrain.simulator.cluster.files import local_cluster
+from geartrain.simulator.cluster.overrides import NodeOverride
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.cluster.spec import Cluster, LinkSpec, NodeGroup, Star
+from geartrain.simulator.compute.models import ComputeModel, step_times
+from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
+from geartrain.training.core.context import Context
+from geartrain.training.core.membership import Members
+from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
+from geartrain.tuning.auto.choice import list_values
+
+LOOPBACK = MeasuredLink(latency=20e-6, bandwidth=2.5e9)
+"""Stands for links within a machine that were not measured."""
+
+_WIDE_AREA = MeasuredLink(latency=0.01, bandwidth=100e6 / 8)
+"""Assumed by a host that starts a quorum alone, and so has no link to measure yet."""
+
+_TYPICAL_GPU = "a100-sxm4-80gb"
+"""Gives the ratio of a codec's time to a step's, which hardly depends on the model of GPU."""
+
+_DTYPE_NAMES = {torch.float16: "fp16", torch.bfloat16: "bf16", torch.float64: "fp64"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hosts:
+    """What is known of the machines. It is equal on all of them, and so is the choice that follows from it.
+
+    Attributes:
+        nodes: The host of each worker.
+        step_times: Each worker's seconds for forward and backward, or None if they were not measured.
+        samples: The mean number of samples in that time.
+        memory: Bytes of the smallest device.
+        has_gpus: Whether all workers compute on GPUs.
+        network, within_host: The slowest links between hosts and within one, or None if none was measured.
+    """
+
+    nodes: tuple[int, ...]
+    step_times: tuple[float, ...] | None = None
+    samples: float = 1.0
+    memory: int
+    has_gpus: bool
+    network: MeasuredLink | None = None
+    within_host: MeasuredLink | None = None
+
+    @property
+    def device(self) -> Device:
+        """A typical device with the memory of these. `with_step_times` gives it their speed."""
+        device = load_device(_TYPICAL_GPU) if self.has_gpus else local_cluster().nodes[0].device
+        return device.model_copy(update={"memory": max(1, self.memory)})
+
+    def cluster(self) -> Cluster:
+        """Return the hosts on one switch, each with the slowest link."""
+        device = self.device
+        groups = []
+        for node, count in sorted(Counter(self.nodes).items()):
+            groups.append(NodeGroup(name=f"host{node}", count=1, device=device, devices_per_node=count))
+        topology = Star(link=_link_spec(self.network or LOOPBACK), intra_node=_link_spec(self.within_host or LOOPBACK))
+        return Cluster(name="measured", source="measured", nodes=tuple(groups), topology=topology)
+
+    def describe(self) -> str:
+        """Return what was measured, as in "19 Mbit/s and 1 ms between 2 hosts; they compute a step in ..."."""
+        num_hosts = len(set(self.nodes))
+        link = self.network or self.within_host
+        parts = []
+        if link == _WIDE_AREA:
+            parts.append(f"no other host has started, so a link of {_describe_link(link)} is assumed")
+        elif link is not None:
+            ends = f"{num_hosts} hosts" if self.network else f"{len(self.nodes)} workers"
+            parts.append(f"{_describe_link(link)} between {ends}")
+        if self.step_times is not None:
+            seconds = _slowest_by_node(self.nodes, self.step_times)
+            parts.append(f"they compute a step in {list_values([format_time(each) for each in seconds.values()])}")
+        else:
+            parts.append("the step is estimated, since the model is too large to time it on one device")
+        return "; ".join(parts)
+
+
+def _describe_link(link: MeasuredLink) -> str:
+    return f"{format_bandwidth(link.bandwidth)} and {format_time(link.latency)}"
+
+
+def _link_spec(link: MeasuredLink) -> LinkSpec:
+    return LinkSpec(bandwidth=link.bandwidth, latency=link.latency)
+
+
+def _slowest_by_node(nodes: Sequence[int], seconds: Sequence[float]) -> dict[int, float]:
+    slowest: dict[int, float] = {}
+    for node, own in sorted(zip(nodes, seconds, strict=True)):
+        slowest[node] = own
+    return slowest
+
+
+# --- measuring ---
+
+
+def measure_hosts(ctx: Context, members: Members, step_time: float | None, samples: int, memory: int) -> Hosts:
+    """Measure the links between the members, and gather what each knows of itself. All call this at the same point.
+
+    Args:
+        step_time: This worker's seconds for forward and backward on `samples` samples, if it has timed them.
+        memory: The bytes that its device has for training.
+    """
+    ranks_by_node: dict[int, list[int]] = {}
+    for rank, node in enumerate(members.nodes):
+        ranks_by_node.setdefault(node, []).append(rank)
+    network = _slowest_link(ctx, members, _rounds_of_ring([ranks[0] for ranks in ranks_by_node.values()]))
+    neighbors = [(ranks[0], ranks[-1]) for ranks in ranks_by_node.values() if len(ranks) > 1]
+    within_host = _slowest_link(ctx, members, [neighbors] if neighbors else [])
+
+    own = [step_time or 0.0, samples, memory, ctx.device.type == "cuda"]
+    seconds, all_samples, memories, has_gpus = zip(*_gather(ctx, members, own), strict=True)
+    return Hosts(
+        nodes=members.nodes,
+        step_times=seconds if all(seconds) else None,
+        samples=sum(all_samples) / len(all_samples),
+        memory=int(min(memories)),
+        has_gpus=all(has_gpus),
+        network=network,
+        within_host=within_host,
+    )
+
+
+def with_future_host(hosts: Hosts) -> Hosts:
+    """Return the hosts of a quorum. If there is only one, add another like it, behind a wide-area link."""
+    if hosts.network is not None:
+        return hosts
+    return Hosts(
+        nodes=(*hosts.nodes, *[1] * len(hosts.nodes)),
+        step_times=None if hosts.step_times is None else 2 * hosts.step_times,
+        samples=hosts.samples,
+        memory=hosts.memory,
+        has_gpus=hosts.has_gpus,
+        network=_WIDE_AREA,
+        within_host=hosts.within_host,
+    )
+
+
+def _rounds_of_ring(ranks: Sequence[int]) -> list[list[RankPair]]:
+    """Return the pairs of a ring in at most three rounds, in each of which a rank has one partner at most."""
+    if len(ranks) == 1:
+        return []
+    pairs = [(rank, ranks[(index + 1) % len(ranks)]) for index, rank in enumerate(ranks)]
+    if len(pairs) % 2:
+        return [pairs[:-1:2], pairs[1::2], pairs[-1:]]
+    return [pairs[::2], pairs[1::2]]
+
+
+def _slowest_link(ctx: Context, members: Members, rounds: Sequence[Sequence[RankPair]]) -> MeasuredLink | None:
+    if not rounds:
+        return None
+    latency = 0.0
+    bandwidth = math.inf
+    for pairs in rounds:
+        link = None
+        for pair in pairs:
+            if members.group.rank() in pair:
+                link = measure_sustained_link(ctx, members.group, pair)
+        own = [0.0, math.inf] if link is None else [link.latency, link.bandwidth]
+        latencies, bandwidths = zip(*_gather(ctx, members, own), strict=True)  # which also ends the round
+        latency = max(latency, *latencies)
+        bandwidth = min(bandwidth, *bandwidths)
+    return MeasuredLink(latency, bandwidth)
+
+
+def _gather(ctx: Context, members: Members, values: Sequence[float]) -> list[list[float]]:
+    own = torch.tensor(values, dtype=torch.float64, device=ctx.device)
+    gathered = [torch.empty_like(own) for _ in members.nodes]
+    dist.all_gather(gathered, own, group=members.group)
+    return [each.tolist() for each in gathered]
+
+
+# --- from measurements to the inputs of a cost model ---
+
+
+def with_step_times(cluster: Cluster, hosts: Hosts, workload: Workload, compute_model: ComputeModel) -> Placement:
+    """Place the workers on `cluster`, at the speeds for which the cost models give the measured step times."""
+    placement = Placement(cluster, len(hosts.nodes))
+    if hosts.step_times is None:
+        return placement
+    speeds = []
+    for node, seconds in _slowest_by_node(hosts.nodes, hosts.step_times).items():
+        device = cluster.node(node)[0].device
+        predicted = step_times(workload, device, hosts.samples, compute_model)
+        speeds.append(NodeOverride(node=node, speed=(predicted.total - predicted.update) / seconds))
+    overrides = cluster.overrides.model_copy(update={"nodes": tuple(speeds)})
+    return Placement(cluster.model_copy(update={"overrides": overrides, "measured": None}), len(hosts.nodes))
+
+
+def untraced_workload(model: nn.Module, device: Device, seconds_per_sample: float) -> Workload:
+    """Describe a model by its parameters alone. Each takes its share of the time of forward and backward."""
+    trained = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
+    _, largest = max(trained, key=lambda item: item[1].numel())
+    dtype = _DTYPE_NAMES.get(largest.dtype, "fp32")
+    if dtype not in device.flops:
+        dtype = "fp32"
+    numel = sum(parameter.numel() for _, parameter in trained)
+    flop_per_element = seconds_per_sample * device.peak_flops_for_dtype(dtype) / numel
+    layers = []
+    for index, (name, parameter) in enumerate(trained):
+        flop = flop_per_element * parameter.numel()
+        layer = Layer(
+            name=name.rpartition(".")[0],
+            parameters=(ParameterSpec(name, tuple(parameter.shape), index),),
+            forward_flop=flop / 3,
+            backward_flop=2 * flop / 3,
+        )
+        layers.append(layer)
+    return Workload(
+        name=type(model).__name__,
+        source="its parameters",
+        layers=tuple(layers),
+        dtype=dtype,
+        element_size=largest.element_size(),
+        optimizer_state=2.0,
+        sparse_gradient_modules=modules_with_sparse_gradients(model),
+    )

@@ -1,0 +1,333 @@
+"""Auto: chooses another strategy for the job and the machines, and the hooks that do so in a user's loop."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import psutil
+import torch
+from torch import Tensor, nn
+
+from geartrain.common.errors import StrategyError
+from geartrain.common.terminal_text import wrap_text
+from geartrain.common.units import format_time
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.checkpoint.resharding import LazyWorkerStates
+from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.compute_accounting import untimed
+from geartrain.training.core.membership import Members
+from geartrain.training.core.strategy import Paper, Requirements, Strategy, TrainingEffect
+from geartrain.training.strategy_api import Context, StepHooks, Task, TaskWorker, TrainingLoop
+from geartrain.tuning.auto.choice import AutoJob, Choice, choose, parse_choice, with_batch_shares
+from geartrain.tuning.auto.hosts import Hosts, measure_hosts, untraced_workload, with_future_host, with_step_times
+
+logger = logging.getLogger(__name__)
+
+JOINED = "the job that this host joins trains with it"
+RESUMED = "the run has trained with it so far"
+
+_TIMED_STEPS = 3
+_CHOICE_KEY = "chosen strategy"
+_UNEQUAL_STEP_TIMES = 1.25
+"""The ratio of the slowest step to the mean, from which a user's loop is told that shares would pay."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Auto(Strategy):
+    """Chooses the strategy and the batch shares, from the speed of the links and of each host.
+
+        time to the target = predicted step time * steps needed         for each combination that the task can run
+        stay exact, unless another combination is 1.25 times as fast    then take the mildest within 10 % of the best
+
+    A simulated run knows its cluster. Real hosts measure their links and their steps in a few seconds. In your own
+    loop, the first three steps are those of `ddp`, and are timed. A resumed run keeps the choice, and a host that
+    joins a quorum takes that of the job.
+
+    Differs from the paper: it has none. The steps that each combination needs were measured on two small models.
+
+    Args:
+        exact: choose only among strategies that give the weights of `ddp`.
+
+    Costs: those of the chosen strategy.
+
+    Use it if you do not know what your network can carry. A comparison on your task may find a faster way, since
+    it can also tune the batch and the learning rate.
+
+    Example:
+        >>> str(Auto(exact=True))
+        'auto:exact=true'
+    """
+
+    name = "auto"
+    summary = "measures the machines, and chooses the mildest strategy that hides the communication"
+    paper = Paper(
+        title="Benchmarking Neural Network Training Algorithms",
+        authors="George E. Dahl and others",
+        year=2023,
+        venue="arXiv 2306.07179",
+        section="only its measure, the time to a target; the rule is ours",
+    )
+
+    exact: bool = False
+
+    @property
+    def effect(self) -> TrainingEffect:
+        return "exact" if self.exact else "chosen"
+
+    @property
+    def requirements(self) -> Requirements:
+        # On shards, the ranks of one replica could each choose something else.
+        return Requirements(attachable=True, whole_model=True, timing_dependent=True)
+
+    @property
+    def can_use_quorum(self) -> bool:
+        return True
+
+    def resolve_options(
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
+    ) -> Strategy:
+        if workload is None:
+            raise StrategyError("auto needs the model's costs; use geartrain.train, which can also measure them")
+        job = AutoJob(
+            workload=workload,
+            placement=placement,
+            batch=batch,
+            compute_model=compute_model,
+            task=task,
+            exact=self.exact,
+        )
+        return choose(job).strategy
+
+    def place_with_shares(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+    ) -> Placement:
+        """Return `placement`, or a copy that splits the batch by speed."""
+        job = AutoJob(
+            workload=workload, placement=placement, batch=batch, compute_model=compute_model, exact=self.exact
+        )
+        return with_batch_shares(job).placement
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.resolve_options(workload, placement, batch, compute_model)
+        return resolved.cost(workload, placement, batch, compute_model)
+
+    def bind(self, ctx: Context, task: Task) -> TaskWorker:
+        raise StrategyError(
+            "auto has not chosen a strategy yet.\n"
+            "  bind the result of resolve_options(workload, placement, batch), or use geartrain.train"
+        )
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return AutoHooks(self, ctx, loop)
+
+    def keep(self, text: object, reason: str) -> Choice:
+        """Return an earlier choice. Raises `StrategyError` if these options do not allow it."""
+        strategy = parse_choice(text)
+        if self.exact and strategy.effect != "exact":
+            raise StrategyError(f"{self} cannot continue a training with {strategy}; leave out exact, or start anew")
+        return Choice(strategy=strategy, headline=reason, reasons={})
+
+    def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
+        """Reshard the state of a user's loop. That of a task is saved by the chosen strategy itself."""
+        text = states[0]["hooks"].get(_CHOICE_KEY)
+        if text is None:
+            return states[0]
+
+        def read_without_choice(index: int) -> dict[str, Any]:
+            state = states[index]
+            return {**state, "hooks": _without_choice(state["hooks"])}
+
+        state = parse_choice(text).reshard_state(LazyWorkerStates(len(states), read_without_choice), rank, num_workers)
+        return {**state, "hooks": {**state["hooks"], _CHOICE_KEY: text}}
+
+
+def _without_choice(state: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in state.items() if key != _CHOICE_KEY}
+
+
+def format_choice(lines: Mapping[str, str]) -> str:
+    """Return `Choice.lines` as they are printed before training."""
+    reasons = [wrap_text(text, f"{label:<9} ") for label, text in lines.items() if label != "Chose"]
+    headline = wrap_text(f"Chose {lines['Chose']}.")
+    return "\n".join([headline, "", *reasons]) if reasons else headline
+
+
+def device_memory(device: torch.device, workers_on_host: int) -> int:
+    """Return the bytes of a worker's GPU, or its part of the host's memory."""
+    if device.type == "cuda":
+        return torch.cuda.get_device_properties(device).total_memory
+    total: int = psutil.virtual_memory().total
+    return total // workers_on_host
+
+
+class AutoHooks(StepHooks):
+    """Times the first steps of a user's loop under `ddp`, and then passes all calls on to the strategy that it chose.
+
+    Attributes:
+        chosen, remaining_steps: See `ChoosesStrategy`.
+    """
+
+    def __init__(self, auto: Auto, ctx: Context, loop: TrainingLoop) -> None:
+        self._auto = auto
+        self._ctx = ctx
+        self._loop = loop
+        self._step_times: list[float] = []
+        self.chosen: Strategy | None = None
+        self.remaining_steps: int | None = None
+        # Without overlap, the time until the end of backward is all compute. A host joins its quorum after the choice.
+        quorum = ctx.quorum
+        ctx.quorum = None
+        try:
+            self._use(DDP(overlap=False).attach(ctx, loop))
+        finally:
+            ctx.quorum = quorum
+        if ctx.uses_meta_tensors or (ctx.num_workers == 1 and quorum is None):
+            self._switch(DDP())
+        else:
+            self._step_begin = ctx.clock.now()
+
+    def _use(self, hooks: StepHooks) -> None:
+        assert not hooks.owns_step, "the loop already has its optimizer"
+        self._hooks = hooks
+        self.sums_gradients = hooks.sums_gradients
+        self.consumes_gradients = hooks.consumes_gradients
+
+    def _switch(self, strategy: Strategy) -> None:
+        self._hooks.close()
+        self._use(strategy.attach(self._ctx, self._loop))
+        self._ctx.control_plane.record_strategy_period(strategy.steps_per_period)
+        self.chosen = strategy
+
+    # --- timing and choosing ------------------------------------------------------------------------------------------
+
+    def after_backward(self) -> None:
+        if self.chosen is None:
+            self._step_time = self._ctx.clock.now() - self._step_begin
+        self._hooks.after_backward()
+
+    def after_step(self) -> None:
+        self._hooks.after_step()
+        if self.chosen is not None:
+            return
+        self._step_times.append(self._step_time)
+        self._step_begin = self._ctx.clock.now()
+        if len(self._step_times) == _TIMED_STEPS:
+            self._adopt(self._choose())
+
+    def _adopt(self, choice: Choice) -> None:
+        self._switch(choice.strategy)
+        if self._ctx.rank == 0:
+            logger.warning("%s", format_choice(choice.lines()))
+
+    def _choose(self) -> Choice:
+        ctx = self._ctx
+        # The first step warms up, and the loop may evaluate or save before another.
+        step_time = max(min(self._step_times), 1e-9)
+        memory = self._memory()
+
+        def measure(members: Members) -> Hosts:
+            return measure_hosts(ctx, members, step_time, samples=1, memory=memory)
+
+        if ctx.quorum is None:
+            hosts = measure(Members(group=ctx.workers, nodes=ctx.nodes[: ctx.num_workers]))
+        else:
+            found = ctx.quorum.find_strategy_or_measure(measure)
+            if isinstance(found, str):
+                return self._auto.keep(found, JOINED)
+            hosts = with_future_host(found)
+        assert hosts.step_times is not None, "all have timed their steps"
+        slowest = max(hosts.step_times)
+        workload = untraced_workload(self._loop.model, hosts.device, slowest)
+        compute_model = Roofline()
+        job = AutoJob(
+            workload=workload,
+            placement=with_step_times(hosts.cluster(), hosts, workload, compute_model),
+            batch=len(hosts.nodes),
+            compute_model=compute_model,
+            steps=self.remaining_steps,
+            exact=self._auto.exact,
+            in_quorum=ctx.quorum is not None,
+            builds_model=False,
+        )
+        with untimed():
+            choice = choose(job)
+
+        balanced = len(hosts.step_times) / sum(1 / seconds for seconds in hosts.step_times)
+        if slowest > _UNEQUAL_STEP_TIMES * balanced:
+            text = (
+                f"your loop loads the data, so its shares stay as they are. In proportion to speed, they would save "
+                f"about {format_time(slowest - balanced)} a step; see `batch_weight` of attach"
+            )
+            choice = choice.with_reason("Batch", text)
+        return choice.with_reason("Measured", hosts.describe())
+
+    def _memory(self) -> int:
+        """Return the bytes for what an `untraced_workload` knows of: weights, gradients, moments and the strategy's."""
+        ctx = self._ctx
+        memory = device_memory(ctx.device, Counter(ctx.nodes)[ctx.nodes[ctx.rank]])
+        if ctx.device.type == "cuda":
+            known = 4 * sum(parameter.nbytes for parameter in trainable_parameters(self._loop.model))
+            memory -= max(0, torch.cuda.max_memory_allocated(ctx.device) - known)
+        return memory
+
+    # --- state --------------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.chosen is None:
+            return {}
+        return {**self._hooks.state_dict(), _CHOICE_KEY: str(self.chosen)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if _CHOICE_KEY not in state:  # it was saved before the choice
+            self._hooks.on_weights_loaded()
+            return
+        choice = self._auto.keep(state[_CHOICE_KEY], RESUMED)
+        if choice.strategy != self.chosen:
+            self._adopt(choice)
+        self._hooks.load_state_dict(_without_choice(state))
+
+    # --- what is only passed on ---------------------------------------------------------------------------------------
+
+    @property
+    def needs_load_hook(self) -> bool:
+        return self._hooks.needs_load_hook
+
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        self._hooks.on_grad_ready(parameter, last=last)
+
+    def observe(self, loss: Tensor) -> None:
+        self._hooks.observe(loss)
+
+    def before_step(self) -> None:
+        self._hooks.before_step()
+
+    def step_metrics(self) -> Mapping[str, float]:
+        return self._hooks.step_metrics()
+
+    def on_weights_loaded(self) -> None:
+        self._hooks.on_weights_loaded()
+
+    def on_loss_scale_changed(self, factor: float) -> None:
+        self._hooks.on_loss_scale_changed(factor)
+
+    def wait_for_transfers(self) -> None:
+        self._hooks.wait_for_transfers()
+
+    def finish(self) -> None:
+        self._hooks.finish()
+
+    def close(self) -> None:
+        self._hooks.close()

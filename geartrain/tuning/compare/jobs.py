@@ -1,0 +1,105 @@
+"""Executes one job of a comparison, or reads its result from before the comparison was resumed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from geartrain.common.errors import ConfigurationError, GeartrainError, TaskError
+from geartrain.common.output_files import make_folder
+from geartrain.run.preflight import Preflight
+from geartrain.run.resume import with_resume_point
+from geartrain.run.run import unchecked_copy
+from geartrain.runtime.launch.launch import current_launch
+from geartrain.training.results.loader import read_run
+from geartrain.training.results.run_result import RunResult
+from geartrain.training.trace.run_files import RUN_FILE
+from geartrain.tuning.compare.grid import Grid, Job, folder_name
+from geartrain.tuning.compare.measure import measure_run, try_to_save, with_error
+from geartrain.tuning.compare.output_folder import comparable_values
+from geartrain.tuning.compare.retiming import RetimingEngines
+
+
+def execute_job(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
+    """Execute a job, from its last checkpoint if the comparison is resumed. A failure becomes its result."""
+    engines.begin(job)
+    options = job.options
+    preflight = job.preflight
+    if job.is_baseline:
+        return _execute_baseline(grid, job, engines)
+    if options.out is None:
+        return measure_run(job.run, options, preflight, engines, engines.amend)
+    launch = current_launch(job.run.engine)
+    try:
+        with launch.together():
+            launch.on_rank_zero(partial(make_folder, options.out))
+    except ConfigurationError as error:
+        # The measurements are still worth printing.
+        unsaved = replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False, log_to=())
+        return with_error(measure_run(job.run, unsaved, preflight, engines, engines.amend), str(error))
+    if options.resume:
+        try:
+            with launch.together():
+                found = launch.on_rank_zero(lambda: replace(_find_resume_point(grid, job), traced=None))
+            preflight = replace(found, traced=preflight.traced)
+        except GeartrainError as error:
+            return launch.on_rank_zero(partial(failed_result, job, str(error)))
+    return measure_run(job.run, options, preflight, engines, engines.amend)
+
+
+def _execute_baseline(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
+    """Time one worker alone. If the global batch does not fit, it processes the workers' shares one after another."""
+    result = measure_run(job.run, job.options, job.preflight, engines)
+    is_too_large = result.memory_shortage or "out of memory" in (result.error or "").lower()
+    if not is_too_large or job.setup.is_own_baseline:
+        return result
+    batch = job.run.batch
+    share = max(1, batch // max(run.workers for run in grid.runs if run.batch == batch))
+    result = measure_run(unchecked_copy(job.run, batch=share), job.options, job.preflight, engines)
+    return result.replace(batch=batch, step_time=result.step_time and result.step_time * batch / share)
+
+
+def failed_result(job: Job, error: str) -> RunResult:
+    """Save and return the result of a job that failed outside `measure_run`."""
+    return try_to_save(RunResult.of(job.setup, error=error), job.options, {})
+
+
+def _find_resume_point(grid: Grid, job: Job) -> Preflight:
+    options = job.options
+    preflight = job.preflight
+    assert options.out is not None, "a resumed comparison has a folder"
+    if (options.out / RUN_FILE).exists():
+        try:
+            read_run(options.out, require_checksum=True)
+        except TaskError as error:
+            preflight = preflight.with_notes(f"{error}; it runs again")
+    if not options.checkpoint_every:
+        return preflight
+    return with_resume_point(preflight, options.out, earlier_run_folders(grid, job))
+
+
+def earlier_run_folders(grid: Grid, job: Job) -> list[Path]:
+    """Return the folders of the same run with earlier numbers of workers, whose checkpoints it may continue."""
+    assert grid.options.out is not None, "a resumed comparison has a folder"
+    folders = []
+    # The first of equally recent checkpoints is taken, and the global batch that continues is that of the most workers.
+    for workers in sorted(grid.earlier_workers, reverse=True):
+        folders.append(grid.options.out / folder_name(job.setup.model_copy(update={"workers": workers})))
+    return folders
+
+
+def saved_result(job: Job) -> RunResult | None:
+    """Return the job's result from its folder, or None unless a run with the same setup has finished there."""
+    if job.options.out is None:
+        return None
+    try:
+        result = read_run(job.options.out, require_checksum=True)
+    except TaskError:
+        return None
+    if result.error is not None or comparable_values(result.setup) != comparable_values(job.setup):
+        return None
+    # With more steps, a run that has reached its target would stop there again.
+    if result.max_steps != job.setup.max_steps and result.time_to_target is None:
+        return None
+    return result.replace(from_cache=True)

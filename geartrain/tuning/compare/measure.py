@@ -1,0 +1,261 @@
+"""Measures one run of a comparison. A failure becomes its result, so that the other runs go on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from geartrain.common.errors import GeartrainError, NonFiniteLossError, OutputError, RunError
+from geartrain.common.units import format_memory
+from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.run.callbacks import RunCallbacks
+from geartrain.run.engines import EngineFactory
+from geartrain.run.execute import (
+    convert_weights,
+    data_notes,
+    evaluate_record,
+    initial_result,
+    is_interruption,
+    run_ranks,
+    save_result,
+    start_run,
+)
+from geartrain.run.options import RunOptions
+from geartrain.run.preflight import Preflight
+from geartrain.run.preparation import checkpoint_config, describe_run, engine_for, formula_compute_model, prepare
+from geartrain.run.resume import describe_interruption
+from geartrain.run.run import Run, unchecked_copy
+from geartrain.runtime.launch.launch import current_launch
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import collect_missing_dtypes
+from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
+from geartrain.simulator.rank_memory import rank_memory
+from geartrain.simulator.step_cost import Cost
+from geartrain.simulator.timing_only.task import TimingOnlyTask
+from geartrain.training.checkpoint.files import merge_earlier_logs
+from geartrain.training.checkpoint.final_model import MODEL_DIR, TARGET_WEIGHTS_DIR, WEIGHTS_DIR
+from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.results.run_result import ONE_WORKER, RunResult, RunSetup
+from geartrain.training.task.dry_run import has_batch_norm
+from geartrain.training.trace.rank_log import RunRecord
+from geartrain.training.trace.run_files import to_jsonable
+from geartrain.training.trainer import Trainer, WorkerResult
+
+
+def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory) -> RunSetup:
+    """Return the `RunSetup` of a run that is ranked against others."""
+    setup = describe_run(run, options, engines, "compare")
+    warmup_steps = setup.warmup_steps
+    # Where step times are ranked, they must be those of the steady state. A time to target includes all steps.
+    if not options.has_target:
+        warmup_steps += run.strategy.profiling_steps
+    values = {
+        "strategy": ONE_WORKER if options.is_one_worker else setup.strategy,
+        "warmup_steps": warmup_steps,
+        "batch_varies": options.batch_varies,
+        "given_steps": options.given_steps or 0,
+        "schedule_steps": options.schedule_steps,
+    }
+    return setup.model_copy(update=values)
+
+
+def measure_run(
+    run: Run,
+    options: RunOptions,
+    preflight: Preflight,
+    engines: EngineFactory,
+    amend: Callable[[RunResult], RunResult] | None = None,
+) -> RunResult:
+    """Train or simulate `run`, save its files in `options.out`, and return its result, without the model.
+
+    The result also has the analytical model's prediction and, if the cluster injects faults, the times without them.
+    Under a launcher, all processes call this. An error is raised only if they can no longer go on together.
+
+    Args:
+        engines: Those that the runs of the comparison share.
+        amend: Completes the result before it is saved.
+    """
+    launch = current_launch(run.engine)
+    setup = describe_compared_run(run, options, engines)
+    with closing(RunCallbacks(run, options, preflight)) as callbacks:
+        try:
+            with launch.together(), report_user_errors(), collect_missing_dtypes() as dtype_notes:
+                result, logs = _measure(run, options, preflight, setup, engines, callbacks)
+            result = result.replace(notes=(*result.notes, *dtype_notes))
+        except GeartrainError as error:
+            if launch.is_broken:
+                raise
+            result = RunResult.of(setup, error=str(error), notes=preflight.notes)
+            logs = {}
+        if amend is not None:
+            result = amend(result)
+        return launch.on_rank_zero(lambda: callbacks.finish(try_to_save(result, options, logs)))
+
+
+def _measure(
+    run: Run,
+    options: RunOptions,
+    preflight: Preflight,
+    setup: RunSetup,
+    engines: EngineFactory,
+    callbacks: RunCallbacks,
+) -> tuple[RunResult, dict[str, bytes]]:
+    """Return the run's result and the contents of its log files."""
+    launch = current_launch(run.engine)
+    workload = run.workload if run.task is None else preflight.traced
+    prepared = prepare(run, options, preflight, engines, workload, _periodic_checkpoints(run, options, preflight))
+    trainer = prepared.trainer
+    cost = None
+    if workload is not None and run.strategy.has_analytical_model:
+        cost = trainer.strategy.cost(workload, prepared.placement, run.batch, formula_compute_model(run, engines))
+    engine = engine_for(run, engines)
+    result = initial_result(setup, run, options, preflight, prepared)
+    if result.chosen is not None:
+        result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
+        if not options.has_target:
+            result = result.replace(warmup_steps=result.warmup_steps + trainer.strategy.profiling_steps)
+    if run.task is not None:  # lost overlap, for example, changes a ranking but no model
+        result = result.with_warnings(run.strategy.warnings_for_task(run.task))
+    if _is_exact_special_case(trainer, run.workers):
+        result = result.replace(exact_as=str(trainer.strategy))
+
+    model_folder = options.out if options.keep_model else None
+    record: RunRecord | None
+    with start_run(run, trainer, result, options, preflight, callbacks) as trainer:
+        try:
+            record = run_ranks(run, trainer, engine, options, model_folder)
+        except RunError as error:
+            if launch.is_broken:
+                if is_interruption(error):
+                    raise KeyboardInterrupt(describe_interruption(options.out)) from None
+                raise
+            record = error.record if isinstance(error.record, RunRecord) else None
+            result = result.replace(
+                error=str(error), interrupted=is_interruption(error), diverged=isinstance(error, NonFiniteLossError)
+            )
+    if record is None or launch.rank != 0:
+        return _with_analytical_model(result, run, cost, prepared.placement, engines), {}
+
+    notes = [*callbacks.notes, *record.notes, *data_notes(record)]
+    # A comparison resumes only with the same cluster and engine, so the earlier steps count for its times.
+    record, log_problems = merge_earlier_logs(record, preflight.start)
+    notes += log_problems
+    if not run.cluster.events:  # the table and the report list the injected ones
+        notes += [str(restart) for restart in record.restarts]
+    result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
+    result = _with_analytical_model(result, run, cost, prepared.placement, engines)
+
+    if model_folder is not None and not result.error:
+        try:
+            convert_weights(trainer, _weights_to_keep(trainer, record, model_folder), model_folder / MODEL_DIR)
+        except RunError as error:
+            result = result.replace(error=str(error))  # keep the measurements
+    if run.cluster.events and not result.interrupted:
+        result = _with_fault_free_times(result, run, options, preflight, engines)
+    return result, logs
+
+
+def _periodic_checkpoints(run: Run, options: RunOptions, preflight: Preflight) -> CheckpointConfig | None:
+    """Return only the checkpoints that the user has asked for.
+
+    A resumed comparison reads a finished run's result, so it needs no checkpoint of the end. Saving in the background
+    would slow the timed steps.
+    """
+    config = checkpoint_config(run, options, preflight)
+    if config is None or not options.checkpoint_every:
+        return None
+    return replace(config, on_preemption=False, last_step=None, background=False)
+
+
+def _weights_to_keep(trainer: Trainer, record: RunRecord, folder: Path) -> Path:
+    """Return the weights of the evaluation that met the targets, or else the final ones."""
+    workers = [result for result in record.results if isinstance(result, WorkerResult)]
+    reached = workers[0].reached if workers else None  # the first surviving worker evaluates
+    if reached is None or reached.by_final_model:
+        return folder / WEIGHTS_DIR
+    weights = folder.absolute() / TARGET_WEIGHTS_DIR
+    if not weights.exists() and trainer.checkpoints and trainer.checkpoints.resume:
+        # The target was met before the number of workers changed, by the run that wrote the checkpoint.
+        return trainer.checkpoints.resume.absolute().parents[1] / TARGET_WEIGHTS_DIR
+    return weights
+
+
+def _is_exact_special_case(trainer: Trainer, workers: int) -> bool:
+    """Return whether a strategy that changes learning trains this task exactly with the options that it has."""
+    strategy = trainer.strategy
+    task = trainer.task
+    if strategy.effect == "exact" or isinstance(task, TimingOnlyTask):
+        return False
+    for claim in strategy.equivalences():
+        if claim.special_case != strategy or claim.reference.effect != "exact":
+            continue
+        if claim.num_workers in (None, workers) and claim.unmet_condition(task) is None:
+            # Batch statistics depend on which samples a strategy puts through a layer together.
+            return workers == 1 or not has_batch_norm(task.build_model(0))
+    return False
+
+
+def _with_analytical_model(
+    result: RunResult, run: Run, cost: Cost | None, placement: Placement, engines: EngineFactory
+) -> RunResult:
+    """Add the step time and the memory that the strategy's analytical model predicts."""
+    if cost is None:
+        return result
+    values: dict[str, Any] = {
+        "analytical": to_jsonable(asdict(cost)),
+        "residual_memory": cost.memory.get("residual", 0),
+    }
+    if engines.uses_default_compute(run.cluster):
+        slowdown = framework_comm_overheads(formula_compute_model(run, engines)).overlap_slowdown
+        values["analytical_step_time"] = cost.step_time + slowdown * cost.kernel_overlap
+    elif result.step_time is not None:
+        # The run's own compute time replaces the formula's, so that the two step times are comparable.
+        values["analytical_step_time"] = result.max_compute + cost.step_time - cost.compute - cost.codec
+
+    if run.engine == "simulated":  # which does not enforce the devices' memory
+        for rank in rank_memory(cost, placement):
+            shortage = rank.shortage
+            if shortage:
+                values["memory_shortage"] = (
+                    f"a rank needs {format_memory(shortage.required)}, "
+                    f"{shortage.location} has {format_memory(shortage.capacity)}"
+                )
+                break
+    return result.replace(**values)
+
+
+def _with_fault_free_times(
+    result: RunResult, run: Run, options: RunOptions, preflight: Preflight, engines: EngineFactory
+) -> RunResult:
+    """Repeat the run without the cluster's injected faults, and add its times to `result`."""
+    healthy = measure_run(
+        unchecked_copy(run, cluster=run.cluster.without_faults()),
+        replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False, log_to=()),
+        replace(preflight, start=None),
+        engines,
+    )
+    if healthy.interrupted:
+        return result.replace(error=healthy.error, interrupted=True)
+    if healthy.error:
+        return result
+    return result.replace(
+        training_time_without_events=healthy.training_time, time_to_target_without_events=healthy.time_to_target
+    )
+
+
+def try_to_save(result: RunResult, options: RunOptions, logs: Mapping[str, bytes]) -> RunResult:
+    """Write the result into the run's folder, if it has one. A write error joins the result."""
+    try:
+        return save_result(result, options, logs)
+    except OutputError as error:
+        return with_error(result, str(error))
+
+
+def with_error(result: RunResult, error: str) -> RunResult:
+    """Return `result` with one more error."""
+    if result.error:
+        error = f"{result.error}\n{error}"
+    return result.replace(error=error)

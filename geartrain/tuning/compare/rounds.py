@@ -1,0 +1,198 @@
+"""Decides between the rounds of a comparison which runs come next, and how many steps each of them gets.
+
+With a target, rivals get equal time. A run is not stopped by a clock, because one that reads it cannot be replayed on
+other networks. Its time is converted to steps instead, and if these were too few, it runs again with more.
+
+A decision rests only on the results of whole rounds, and is saved before the next one begins. So it does not depend on
+the order in which runs finish, or on an interruption.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import replace
+from statistics import median_low
+
+from geartrain.reports.equal_time import cut_short_before, is_short_of, time_of_slowest, time_to_lose
+from geartrain.reports.trials import Trial, best_trial, group_runs, next_lr_scale, tuning_searches
+from geartrain.reports.verdict import rank_runs
+from geartrain.training.results.run_result import RunResult, RunSetup
+from geartrain.training.task.definition import data_sources
+from geartrain.tuning.compare.grid import Adjustments, Grid, Job, folder_name, rate_search_key
+from geartrain.tuning.compare.retiming import training_key
+
+MAX_ADDED_LR_SCALES = 4
+"""Number of scales by which a learning-rate search may grow."""
+
+_EXTENSION_MARGIN = 1.1
+"""A run that needs more time gets this multiple of the estimated steps, so that it rarely runs a third time."""
+
+_TUNING_MARGIN = 1.5
+"""Another rate or batch size first gets this multiple of the steps in which it could equal the best one so far."""
+
+_SearchKey = tuple[str, str, int]
+
+
+def _search_key(setup: RunSetup) -> _SearchKey:
+    return setup.strategy, setup.cluster, setup.workers
+
+
+def waiting_runs(grid: Grid) -> set[str]:
+    """Return the names of the runs that get their steps only when their strategy has a time to beat.
+
+    With a target, each strategy begins with its middle batch size, and the learning rate nearest to the task's.
+    """
+    if not grid.options.has_target:
+        return set()
+    searches: dict[_SearchKey, list[Job]] = {}
+    for job in grid.jobs:
+        if not job.is_baseline:
+            searches.setdefault(_search_key(job.setup), []).append(job)
+    waiting = set()
+    for jobs in searches.values():
+        batch = median_low({job.setup.batch for job in jobs})
+        added = grid.adjustments.added_lr_scales.get((*_search_key(jobs[0].setup), batch), ())
+        scales = [job.setup.lr_scale for job in jobs if job.setup.batch == batch and job.setup.lr_scale not in added]
+        lr_scale = min(scales, key=lambda scale: abs(math.log(scale or 1.0)))
+        waiting |= {job.name for job in jobs if (job.setup.batch, job.setup.lr_scale) != (batch, lr_scale)}
+    return waiting - grid.adjustments.step_limits.keys()
+
+
+def next_round(grid: Grid, results: Sequence[RunResult]) -> Grid | None:
+    """Return the grid with further runs or steps, or None if the comparison is complete.
+
+    Args:
+        results: Those of all runs of `grid`, except for the `waiting_runs`.
+    """
+    decisions: list[Callable[[Grid, Sequence[RunResult]], Adjustments]] = [_widen_searches]
+    if grid.options.has_target:
+        decisions = [_start_waiting_runs, _extend_runs, _widen_searches, _train_one_worker]
+    for decide in decisions:
+        adjustments = decide(grid, results)
+        if adjustments != grid.adjustments:
+            return replace(grid, adjustments=adjustments)
+    return None
+
+
+def _start_waiting_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
+    """Give the waiting runs only the steps in which they could beat the best setting of their strategy."""
+    leaders = {_search_key(search[0].runs[0]): best_trial(search) for search in tuning_searches(results)}
+    waiting = waiting_runs(grid)
+    jobs = [job for job in grid.jobs if job.name in waiting]
+    limits = {}
+    for job in jobs:
+        leader = leaders[_search_key(job.setup)]
+        limits[job.name] = grid.options.steps
+        if leader.statistics("steps_to_target") and not leader.runs[0].memory_shortage:
+            steps = max(run.steps_to_target or 0.0 for run in leader.runs)
+            # A larger batch has no shorter steps, and a smaller one at best proportionally shorter ones.
+            steps *= max(1.0, leader.batch / job.setup.batch)
+            limits[job.name] = _next_evaluation(job, _TUNING_MARGIN * steps, grid.options.steps)
+    return _with_step_limits(grid, jobs, limits)
+
+
+def _extend_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
+    """Give more steps to the runs that ended while they could still win."""
+    needed: dict[str, float] = {}
+    for group in group_runs(results):
+        needed |= _needed_times(group.runs)
+    missed = {folder_name(run): run for run in results if run.time_to_target is None and not run.error}
+    jobs = [job for job in grid.jobs if job.name in missed]
+    limits = {}
+    for job in jobs:
+        time = missed[job.name].learning_time
+        if time < needed.get(job.name, 0.0) and job.options.steps < grid.most_steps:
+            steps = job.options.steps * needed[job.name] / time if time > 0 else math.inf
+            limits[job.name] = _next_evaluation(job, _EXTENSION_MARGIN * steps, grid.most_steps)
+    return _with_step_limits(grid, jobs, limits)
+
+
+def _needed_times(runs: Sequence[RunResult]) -> dict[str, float]:
+    """Return the seconds that runs on one cluster need before they have lost, by name. Others need no more."""
+    searches = tuning_searches(runs)
+    reached = [best_trial(search) for search in searches if best_trial(search).statistics("time_to_target")]
+    needed: dict[str, float] = {}
+    for search in searches:
+        if not reached:
+            seconds = time_of_slowest(runs)
+            for trial in search:
+                if trial.may_reach_target_later:
+                    needed |= {folder_name(run): seconds for run in trial.runs if is_short_of(run, seconds)}
+            continue
+        mean_time = _time_to_beat(best_trial(search), reached)
+        for trial in cut_short_before(search, mean_time):
+            # The mean over the seeds decides, so those that were fast leave more time to the others.
+            missed = [run for run in trial.runs if run.time_to_target is None]
+            remaining = len(trial.runs) * mean_time - sum(run.time_to_target or 0.0 for run in trial.runs)
+            needed |= {folder_name(run): remaining / len(missed) for run in missed}
+    return needed
+
+
+def _time_to_beat(best: Trial, reached: Sequence[Trial]) -> float:
+    """Return the mean time after which any setting of a strategy has lost. `best` is its best one so far."""
+    if best.statistics("time_to_target"):
+        return time_to_lose(best, beyond_spread=False)
+    rivals = [trial for trial in reached if trial.workers == best.workers]
+    if not rivals:  # it competes with the most workers, which a verdict ranks
+        most_workers = max(trial.workers for trial in reached)
+        rivals = [trial for trial in reached if trial.workers == most_workers]
+    return time_to_lose(min(rivals, key=lambda trial: trial.least_time_to_target), beyond_spread=True)
+
+
+def _next_evaluation(job: Job, steps: float, most_steps: int) -> int:
+    """Round `steps` up to a periodic evaluation, so that a limit does not change where the target is found."""
+    targets = job.options.targets
+    assert targets is not None, "only runs with a target get other steps"
+    limit = max(1, math.ceil(min(steps, most_steps)))
+    while limit < most_steps and not targets.evaluates_after(limit, job.setup.steps_per_period):
+        limit += 1
+    return limit
+
+
+def _with_step_limits(grid: Grid, jobs: Sequence[Job], limits: Mapping[str, int]) -> Adjustments:
+    """Add `limits`. Those of `jobs` that may share a training all get their highest one, so that they still do."""
+    highest: dict[Hashable, int] = {}
+    for job in jobs:
+        if job.name in limits:
+            key = training_key(job) or job.name
+            highest[key] = max(highest.get(key, 0), limits[job.name])
+    step_limits = dict(grid.adjustments.step_limits)
+    for job in jobs:
+        key = training_key(job) or job.name
+        if key in highest:
+            step_limits[job.name] = highest[key]
+    return replace(grid.adjustments, step_limits=step_limits)
+
+
+def _widen_searches(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
+    """Add one scale to each learning-rate search whose best scale is at its edge."""
+    if not grid.lr_scales:
+        return grid.adjustments
+    added = dict(grid.adjustments.added_lr_scales)
+    for search in tuning_searches(results):
+        key = rate_search_key(best_trial(search).runs[0])
+        scales = added.get(key, ())
+        scale = next_lr_scale(search)
+        if scale is not None and len(scales) < MAX_ADDED_LR_SCALES:
+            added[key] = (*scales, scale)
+    return replace(grid.adjustments, added_lr_scales=added)
+
+
+def _train_one_worker(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
+    """Train one worker alone on each cluster where its time to the target does not follow from the others' steps."""
+    task = grid.runs[0].task
+    source = None if task is None else data_sources(task).get("train_data")
+    if grid.baseline is None or (source is not None and source.is_shard):  # one process has only a part of the data
+        return grid.adjustments
+    clusters = list(grid.adjustments.one_worker_clusters)
+    for verdict in rank_runs(results):
+        runs = [run for run in results if run.cluster == verdict.scope.cluster]
+        is_trained = verdict.scope.workers == 1 or any(run.is_single for run in runs)
+        fits = any(run.baseline is not None and run.baseline.fits for run in runs)
+        is_extrapolated = verdict.one_worker is not None and not grid.depends_on_split
+        if verdict.scope.basis == "time to target" and fits and not is_trained and not is_extrapolated:
+            clusters.append(verdict.scope.cluster)
+    if len(clusters) == len(grid.adjustments.one_worker_clusters):
+        return grid.adjustments
+    return replace(grid.adjustments, one_worker_clusters=clusters)

@@ -1,0 +1,145 @@
+"""Successive halving with equal time for all candidates, and hill climbing on top of it.
+
+Source: Jamieson and Talwalkar, 2016, arXiv 1502.07943, for the halving. Stopping a candidate at the time of the best
+one is the adaptive capping of Hutter and others, 2009, ParamILS.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+
+from geartrain.tuning.search.candidate import Candidate, Curve
+from geartrain.tuning.search.trainings import Trainings
+
+Entries = Mapping[Candidate, float]
+"""Candidates with the expected seconds of a step, which turn a deadline into steps until a step has been measured."""
+
+_DEADLINE_GROWTH = 1.75
+_SURVIVING_SHARE = 0.4
+_MIN_SURVIVORS = 2
+
+_MIN_STRETCH = 1.3
+"""A deadline that is within this factor of the last one is skipped, because saving and resuming have a cost too."""
+
+_WORK_PER_ENTRY = 0.55
+"""The part of a whole training that an entry gets on average, for deciding how many the budget allows."""
+
+_SHORTFALL = 0.9
+"""A candidate whose steps were so much faster than expected that it used less of its time gets the rest at once."""
+
+
+def race(trainings: Trainings, entries: Entries, deadline: float, limit: float, margin: float = 1.0) -> None:
+    """Train all entries until `deadline`, drop all but the best, and continue these until a later one, and so on.
+
+    An entry that has trained before keeps its curve, and costs nothing as far as that reaches.
+
+    Args:
+        deadline: The first one, in seconds.
+        limit: The last one.
+        margin: Once an entry has reached the target, the others stop at this multiple of its time.
+    """
+    alive = list(entries)
+    while alive:
+        limit = min(limit, margin * _best_time(trainings, entries))
+        if deadline * _MIN_STRETCH > limit:
+            deadline = limit
+        _train_until(trainings, {candidate: entries[candidate] for candidate in alive}, deadline)
+        if deadline >= min(limit, margin * _best_time(trainings, entries)):
+            return
+
+        ranked = sorted(alive, key=lambda candidate: rank(trainings, candidate, deadline))
+        count = max(_MIN_SURVIVORS, math.ceil(_SURVIVING_SHARE * len(ranked)))
+        if trainings.budget.remaining() <= 0:
+            count = 1
+        for candidate in ranked[count:]:
+            trainings.drop(candidate)
+        alive = ranked[:count]
+        if not any(_can_continue(trainings, candidate) for candidate in alive):
+            return
+        deadline *= _DEADLINE_GROWTH
+
+
+def climb(
+    trainings: Trainings,
+    leader: Candidate,
+    neighbors: Callable[[Candidate], Entries],
+    limit: float,
+    *,
+    margin: float = 1.0,
+    share: float = 1.0,
+) -> Candidate:
+    """Race the leader against its untried neighbors until it wins, and return it.
+
+    Args:
+        limit, margin: See `race`.
+        share: The part of the whole budget after which no neighbor is tried.
+    """
+    while True:
+        curve = trainings.curves[leader]
+        horizon = min(limit, curve.time_to_target or math.inf)
+        untried = {each: seconds for each, seconds in neighbors(leader).items() if each not in trainings.curves}
+        challengers = affordable(trainings, untried, horizon, share)
+        if not challengers:
+            return leader
+        first_deadline = horizon / 2 if len(challengers) > 1 else horizon  # a single one would survive anyway
+        race(trainings, {leader: curve.step_time or 1.0, **challengers}, first_deadline, limit, margin)
+        winner = best_of(trainings, [leader, *challengers])
+        if winner == leader:
+            return leader
+        leader = winner
+
+
+def affordable(trainings: Trainings, entries: Entries, horizon: float, share: float) -> Entries:
+    """Return the first entries that fit into this share of the budget, if the winner needs `horizon` seconds."""
+    remaining = trainings.budget.remaining(share)
+    kept = {}
+    for candidate, step_time in entries.items():
+        steps = min(horizon / step_time, trainings.max_steps)
+        remaining -= trainings.work(candidate, _WORK_PER_ENTRY * steps)
+        if remaining < 0:
+            break
+        kept[candidate] = step_time
+    return kept
+
+
+def best_of(trainings: Trainings, candidates: Iterable[Candidate]) -> Candidate:
+    """Return the first of the candidates with the best `rank`."""
+    return min(candidates, key=lambda candidate: rank(trainings, candidate))
+
+
+def rank(trainings: Trainings, candidate: Candidate, deadline: float = math.inf) -> tuple[int, float]:
+    """Return a key that sorts by the time to the target, and then by the quality at `deadline`.
+
+    Failures come last, and of these the lowest learning rate first, from where a search for the rate can go on.
+    """
+    curve = trainings.curves[candidate]
+    if curve.error:
+        return 2, candidate.lr_scale
+    if curve.time_to_target is not None and curve.time_to_target <= deadline:
+        return 0, curve.time_to_target
+    return 1, -trainings.quality.sign * curve.best_value(trainings.quality, deadline)
+
+
+def _train_until(trainings: Trainings, entries: Entries, deadline: float) -> None:
+    def steps_until_deadline(candidate: Candidate) -> float:
+        measured = trainings.curves.get(candidate, Curve()).step_time
+        return deadline / (measured or entries[candidate])
+
+    trainings.train({candidate: steps_until_deadline(candidate) for candidate in entries})
+    behind = {}
+    for candidate in entries:
+        steps = steps_until_deadline(candidate)
+        if trainings.curves[candidate].steps < _SHORTFALL * steps:
+            behind[candidate] = steps
+    trainings.train(behind)
+
+
+def _best_time(trainings: Trainings, candidates: Iterable[Candidate]) -> float:
+    times = [trainings.curves.get(candidate, Curve()).time_to_target for candidate in candidates]
+    return min((time for time in times if time is not None), default=math.inf)
+
+
+def _can_continue(trainings: Trainings, candidate: Candidate) -> bool:
+    curve = trainings.curves[candidate]
+    return not curve.has_ended and curve.steps < trainings.max_steps

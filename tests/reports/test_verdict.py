@@ -1,0 +1,347 @@
+"""Which strategy wins, and what the verdict says about its own limits."""
+
+import math
+import random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from geartrain.reports.trials import format_time_to_target, group_runs
+from geartrain.reports.verdict import rank_runs
+from geartrain.training.results.run_result import Baseline, RunResult
+
+FAST = RunResult(
+    command="compare",
+    strategy="ddp",
+    engine="simulated",
+    cluster="ethernet-1g",
+    workers=4,
+    task="digits",
+    subject="digits",
+    batch=100,
+    samples_per_step=100,
+    timed_steps=3,
+    step_time=0.010,
+    compute=0.002,
+    exposed_communication=0.008,
+    max_bytes_sent=1e6,
+    messages=6,
+    analytical_step_time=0.010,
+)
+SLOW = FAST.replace(strategy="servers", step_time=0.030, exposed_communication=0.026, wait=0.002, max_bytes_sent=4e6)
+TIED = FAST.replace(strategy="ring", step_time=0.0102)
+FAILED = FAST.replace(strategy="broken", step_time=0.001, error="rank 1 was killed")
+LOSSY = FAST.replace(strategy="top_k", effect="lossy")
+SINGLE = FAST.replace(strategy="single", workers=1, step_time=0.005)
+LOCAL = FAST.replace(config={"compute": "measured"})
+UNSYNCHRONIZED = FAST.replace(strategy="diloco", step_time=0.002, steps_per_period=50, effect="local steps")
+
+
+def verdict_of(*runs):
+    (verdict,) = rank_runs(runs)
+    return verdict
+
+
+def reaching(run, *times):
+    """Return `run` with a target, once for each seed, with the given times to it. None stops after 10 s."""
+    return [
+        run.replace(target_loss=0.1, seed=seed, seed_varies=len(times) > 1, time_to_target=time, training_time=10.0)
+        for seed, time in enumerate(times)
+    ]
+
+
+def measured(run, *times):
+    """Return `run` on real processes, once for each seed, with the given step times."""
+    return [run.replace(engine="real", seed=seed, step_time=time) for seed, time in enumerate(times)]
+
+
+def measured_to_target(run, *times):
+    return [seed.replace(target_loss=0.1, time_to_target=100 * seed.step_time) for seed in measured(run, *times)]
+
+
+def after(run, steps, period=1):
+    """Return `run` with these steps to the target."""
+    return run.replace(steps=200, timed_steps=100, steps_to_target=steps, steps_per_period=period)
+
+
+def searching(run, *times):
+    """Return two seeds of `run` for each of the learning-rate scales 1, 2, 3 and so on, with these times to target."""
+    runs = []
+    for scale, time in enumerate(times, start=1):
+        runs += reaching(run.replace(lr_scale=scale), time, time)
+    return runs
+
+
+@pytest.mark.parametrize(
+    ("runs", "outcome", "ranked"),
+    [
+        ([SLOW, FAST], "winner", ("ddp", "servers")),
+        ([SLOW, FAILED, FAST], "winner", ("ddp", "servers")),
+        ([SLOW, FAST.replace(workers=2, step_time=0.001), FAST], "winner", ("ddp", "servers")),
+        ([FAST, TIED], "no winner", ("ddp", "ring")),
+        ([SLOW, TIED, FAST], "no winner", ("ddp", "ring", "servers")),
+        ([SLOW, FAST.replace(memory_shortage="a rank needs more")], "no winner", ("ddp", "servers")),
+        ([*reaching(FAST, None), *reaching(SLOW, None)], "no winner", ("ddp", "servers")),
+        ([*reaching(FAST, 2.0), *reaching(UNSYNCHRONIZED, 1.0)], "not checked", ("diloco", "ddp")),
+        ([FAST], "not checked", ("ddp",)),
+        ([FAST, FAILED], "not checked", ("ddp",)),
+        ([FAILED], "not checked", ()),
+        ([UNSYNCHRONIZED], "not checked", ()),
+        ([UNSYNCHRONIZED, SLOW, FAST], "not checked", ("ddp", "servers")),
+        ([SLOW.replace(effect="lossy"), FAST], "not checked", ("ddp", "servers")),
+        ([FAST, SLOW.replace(batch=400, samples_per_step=400)], "not checked", ("servers", "ddp")),
+        ([*reaching(FAST, 3), *reaching(SLOW, 2)], "winner", ("servers", "ddp")),
+        ([*reaching(FAST, None), *reaching(SLOW, 2)], "winner", ("servers",)),
+        ([*reaching(FAST, 2), *reaching(FAILED, 1)], "not checked", ("ddp",)),
+        # A lucky seed does not win.
+        ([*reaching(FAST, 2, 3, 4), *reaching(SLOW, 1, 5, 6)], "no winner", ("ddp", "servers")),
+        ([*reaching(FAST, 2), *reaching(LOSSY, 1)], "not checked", ("top_k", "ddp")),
+        ([*reaching(FAST, 2), *reaching(LOSSY.replace(exact_as="top_k:density=1"), 1)], "winner", ("top_k", "ddp")),
+        ([*reaching(FAST, 3, 4, 5), *reaching(LOSSY, 2, 3, 4)], "no winner", ("top_k", "ddp")),
+        ([*reaching(FAST, 3, 4, 5), *reaching(SLOW, 2, 3, 4)], "winner", ("servers", "ddp")),
+        ([*reaching(FAST, 7, 8, 9), *reaching(LOSSY, 2, 3, 4)], "winner", ("top_k", "ddp")),
+        # The third can be too close as well.
+        (
+            [*reaching(FAST, 2, 2, 2), *reaching(SLOW, 3, 3, 3), *reaching(LOSSY, 1, 4, 9)],
+            "no winner",
+            ("ddp", "servers", "top_k"),
+        ),
+        # A rival that ran out of steps has lost only if it trained for longer.
+        ([*reaching(FAST, 2, 3, 4), *reaching(LOSSY, None, None, None)], "winner", ("ddp",)),
+        ([*reaching(FAST, 20, 21, 22), *reaching(LOSSY, None, None, None)], "not checked", ("ddp",)),
+        ([*reaching(FAST, 2, 3, 4), *reaching(LOSSY, 1, 1, None)], "not checked", ("ddp",)),
+        # A rival that meets the target at its first evaluation may have met it at any earlier time.
+        (
+            [*reaching(FAST, 1, 1, 1), *reaching(LOSSY.replace(evaluations={50: {}}, steps_to_target=50), 3, 3, 3)],
+            "not checked",
+            ("ddp", "top_k"),
+        ),
+        ([*reaching(FAST, 2, 3, 4), *reaching(SLOW, 1, 1, 1)], "winner", ("servers", "ddp")),
+        (
+            [*reaching(FAST, 3, 3, 3), *reaching(LOSSY.replace(evaluations={50: {}}, steps_to_target=50), 3, 3, 3)],
+            "not checked",
+            ("ddp", "top_k"),
+        ),
+        # An exact strategy may need fewer steps by luck, so it must also lead with its rival's steps.
+        ([*reaching(after(FAST, 20), 2), *reaching(after(SLOW, 30), 3)], "not checked", ("ddp", "servers")),
+        ([*reaching(after(FAST, 20), 2), *reaching(after(SLOW, 30), 9)], "winner", ("ddp", "servers")),
+        # A periodic strategy has its model only when the period ends.
+        ([*reaching(after(LOSSY, 55, period=50), 2, 2), *reaching(FAST, 3, 3)], "not checked", ("top_k", "ddp")),
+        ([*reaching(after(LOSSY, 95, period=50), 2, 2), *reaching(FAST, 3, 3)], "winner", ("top_k", "ddp")),
+        # A rival that still improves with its learning rate has not lost.
+        ([*reaching(LOSSY, 1, 1), *searching(FAST, 5, 4, 3)], "not checked", ("top_k", "ddp")),
+        ([*reaching(LOSSY, 1, 1), *searching(FAST, 5, 3, 4)], "winner", ("top_k", "ddp")),
+        # A real clock is noisy, also for exact strategies.
+        ([*measured(FAST, 5), *measured(SLOW, 6)], "not checked", ("ddp", "servers")),
+        ([*measured(FAST, 4, 5, 6), *measured(SLOW, 5, 6, 7)], "not checked", ("ddp", "servers")),
+        ([*measured(FAST, 1, 2, 3), *measured(SLOW, 5, 6, 7)], "winner", ("ddp", "servers")),
+        ([*measured_to_target(FAST, 5), *measured_to_target(SLOW, 6)], "not checked", ("ddp", "servers")),
+        ([*measured_to_target(FAST, 4, 6), *measured_to_target(SLOW, 5, 7)], "no winner", ("ddp", "servers")),
+        ([*measured_to_target(FAST, 1, 2), *measured_to_target(SLOW, 7, 8)], "winner", ("ddp", "servers")),
+        # One worker competes with any number.
+        ([FAST, SINGLE], "winner", ("single", "ddp")),
+        ([*reaching(FAST, 1), *reaching(SINGLE, 2)], "winner", ("ddp", "single")),
+        ([*reaching(FAST, None), *reaching(SINGLE, 2)], "winner", ("single",)),
+        # Measured operators differ from one comparison to the next.
+        ([LOCAL, LOCAL.replace(strategy="ring", step_time=0.011)], "no winner", ("ddp", "ring")),
+        ([LOCAL, LOCAL.replace(strategy="ring", step_time=0.013)], "winner", ("ddp", "ring")),
+        ([*reaching(LOCAL, 1), *reaching(LOCAL.replace(strategy="ring"), 1.1)], "no winner", ("ddp", "ring")),
+        # A strategy may leave a part of the first step to the second.
+        ([FAST.replace(steps=1), SLOW.replace(steps=1)], "not checked", ()),
+        # Seeds that change nothing count as one.
+        (
+            [*reaching(FAST.replace(losses={1: 2}), 2, 2), *reaching(LOSSY.replace(losses={1: 3}), 3, 3)],
+            "not checked",
+            ("ddp", "top_k"),
+        ),
+        # A lower training loss may only be that of smaller micro-batches.
+        ([FAST.replace(losses={1: 1}), SLOW.replace(losses={1: 2})], "not checked", ("ddp", "servers")),
+        # A shorter step does not win if it learns less.
+        ([FAST.replace(metrics={"loss": 2}), SLOW.replace(metrics={"loss": 1})], "not checked", ("ddp", "servers")),
+        ([FAST.replace(losses={1: 2}), SLOW.replace(losses={1: 1})], "not checked", ("ddp", "servers")),
+        ([FAST.replace(metrics={"loss": 1}), SLOW.replace(metrics={"loss": 2})], "winner", ("ddp", "servers")),
+        ([FAST.replace(metrics={"loss": -1}), SLOW.replace(metrics={"loss": -1})], "winner", ("ddp", "servers")),
+        ([FAST.replace(target_metric=0.9, metrics={"precision": math.nan})], "not checked", ("ddp",)),
+    ],
+)
+def test_outcome_and_scope(runs, outcome, ranked):
+    verdict = verdict_of(*runs)
+    assert (verdict.outcome, verdict.scope.ranked) == (outcome, ranked)
+    assert verdict.winner == (ranked[0] if outcome == "winner" else None)
+    assert ("wins" in verdict.headline) == (outcome == "winner" and verdict.pays is not False)
+    assert {*ranked, *verdict.scope.unranked} == {run.strategy for run in runs}
+
+
+@pytest.mark.parametrize("num_seeds", [2, 3, 5])
+def test_equally_good_strategies_rarely_have_a_winner(num_seeds):
+    generator = random.Random(0)
+    winners = 0
+    for _ in range(300):
+        times = [generator.gauss(5, 1) for _ in range(2 * num_seeds)]
+        verdict = verdict_of(*reaching(FAST, *times[:num_seeds]), *reaching(LOSSY, *times[num_seeds:]))
+        winners += verdict.outcome == "winner"
+    assert winners / 300 < 0.08
+
+
+def test_wording():
+    assert str(verdict_of(SLOW, FAST, FAILED)).splitlines() == [
+        "ddp wins with 10 ms per step.",
+        "It is 3 times as fast as servers: its busiest rank sends 1 MB per step instead of 4 MB.",
+        "broken on ethernet-1g with 4 workers did not finish, so it is not ranked",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "word"),
+    [
+        ({"compute": 0.012}, "computes"),
+        ({"wait": 0.01}, "it waits 0"),
+        ({"exposed_communication": 0.018, "messages": 14}, "instead of 14"),
+        ({"exposed_communication": 0.018}, "for communication"),
+    ],
+)
+def test_reason_names_the_largest_difference(changes, word):
+    (reason,) = verdict_of(FAST, FAST.replace(strategy="other", step_time=0.02, **changes)).reasons
+    assert word in reason
+
+
+def alone_in(seconds, runs, fits=True):
+    return [run.replace(baseline=Baseline(seconds, fits)) for run in runs]
+
+
+@pytest.mark.parametrize(
+    ("runs", "speedup", "pays"),
+    [
+        (alone_in(0.03, [SLOW, FAST]), 3, True),
+        (alone_in(0.005, [SLOW, FAST]), 0.5, False),
+        (alone_in(0.0102, [FAST]), 1.02, False),
+        (alone_in(0.005, [FAST], fits=False), None, None),
+        ([SLOW, FAST], None, None),
+        # One worker needs the 100 steps of the exact strategy, and not the 200 of the winner.
+        (alone_in(0.015, [*reaching(LOSSY, 2), *reaching(SLOW, 3)]), 0.75, False),
+        # A trained run replaces the estimate.
+        (alone_in(0.005, [*reaching(FAST, 1), *reaching(SINGLE, 2)]), 2, True),
+    ],
+)
+def test_whether_distributing_pays(runs, speedup, pays):
+    verdict = verdict_of(*runs)
+    assert (verdict.speedup, verdict.pays) == (pytest.approx(speedup), pays)
+    assert ("one worker" in verdict.headline) == (pays is False)
+
+
+def test_missed_target_is_the_first_line():
+    assert verdict_of(*reaching(FAST, None), *reaching(SLOW, None)).headline.startswith("No strategy reaches")
+
+
+def test_fewer_workers_that_reach_the_target_sooner_are_named():
+    verdict = verdict_of(*reaching(FAST, 3), *reaching(SLOW, 4), *reaching(SLOW.replace(workers=2), 1))
+    assert (verdict.winner, verdict.scope.workers) == ("ddp", 4) and "2 workers, servers" in verdict.reasons[-1]
+
+
+@pytest.mark.parametrize(("samples", "is_named"), [(100, True), (25, False)])
+def test_fewer_workers_with_more_throughput_are_named(samples, is_named):
+    verdict = verdict_of(FAST, SLOW, FAST.replace(workers=1, step_time=0.005, samples_per_step=samples))
+    assert ("1 worker" in verdict.reasons[-1]) == is_named
+
+
+@pytest.mark.parametrize(("time", "option"), [(1, "steps"), (3, "seeds")])
+def test_more_steps_are_advised_only_if_a_rival_can_catch_up(time, option):
+    assert verdict_of(*reaching(FAST, 2, 2), *reaching(LOSSY, time, None)).headline.endswith(f"{option}.")
+
+
+def test_warning_names_its_strategies_unless_all_have_it():
+    assert verdict_of(FAST.replace(warnings=("a", "b")), SLOW.replace(warnings=("a",))).warnings == ("a", "ddp: b")
+
+
+def test_strategy_is_judged_at_its_best_learning_rate():
+    search = [*reaching(SLOW.replace(lr_scale=1.0), 9), *reaching(SLOW.replace(lr_scale=2.0), 1)]
+    verdict = verdict_of(*reaching(FAST, 3), *search, *reaching(SLOW.replace(lr_scale=4.0, error="NaN"), None))
+    assert (verdict.winner, verdict.ranking[0].lr_scale, verdict.warnings) == ("servers", 2.0, ())
+    (warning,) = verdict_of(*search).warnings
+    assert "lr_scales" in warning
+
+
+@pytest.mark.parametrize(("name", "scale", "warns"), [("val_error_rate", 2, False), ("brier", 3, True)])
+def test_search_does_not_silently_maximize_an_error(name, scale, warns):
+    search = []
+    for lr_scale, error in enumerate([0.2, 0.1, 0.4, 0.3], start=1):
+        metrics = {name: error, "loss": 2 * error}
+        search.append(FAST.replace(lr_scale=lr_scale, metrics=metrics, lower_is_better=("error",)))
+    verdict = verdict_of(*search)
+    assert (verdict.ranking[0].lr_scale, bool(verdict.warnings)) == (scale, warns)
+
+
+@pytest.mark.parametrize(("steps", "text"), [(10, "<2 s"), (15, "2 s")])
+def test_time_of_the_first_evaluation_is_shown_as_a_bound(steps, text):
+    run = FAST.replace(evaluations={10: {}, 20: {}}, steps_to_target=steps)
+    assert format_time_to_target(reaching(run, 2)) == text
+
+
+def test_only_comparable_runs_are_ranked_together():
+    others = [SLOW.replace(cluster="ethernet-10g"), SLOW.replace(subject="digits:width=8"), *reaching(SLOW, 1)]
+    assert [verdict.scope.ranked for verdict in rank_runs([FAST, *others])] == [("ddp",), *[("servers",)] * 3]
+
+
+def test_group_titles_name_the_fields_that_vary():
+    real = FAST.replace(engine="real", cluster="local")
+    assert [group.title for group in group_runs([FAST, SLOW])] == [""]
+    assert [group.title for group in group_runs([FAST, real])] == ["ethernet-1g, simulated", "local, real"]
+
+
+@given(st.permutations([FAST, SLOW, FAILED, SLOW.replace(strategy="slowest", step_time=1.0), FAST.replace(workers=2)]))
+def test_order_of_the_runs_does_not_change_the_answer(runs):
+    verdict = verdict_of(*runs)
+    assert (verdict.winner, verdict.scope.ranked) == ("ddp", ("ddp", "servers", "slowest"))
+
+
+@pytest.mark.parametrize(("training_time", "outcome"), [(75.0, "not checked"), (5.0, "winner")])
+def test_shortest_step_does_not_win_if_restarts_cost_its_lead(training_time, outcome):
+    restarted = FAST.model_copy(update={"training_time": training_time, "restarts": [{"lost_work": 1.0}]})
+    assert verdict_of(restarted, SLOW.replace(training_time=15.0)).outcome == outcome
+
+
+def stopped(run, seconds, **values):
+    """Return two seeds of `run` that ended after `seconds` without reaching the target."""
+    return [seed.replace(training_time=seconds, steps=50, **values) for seed in reaching(run, None, None)]
+
+
+@pytest.mark.parametrize(
+    ("rival", "outcome", "pays"),
+    [
+        (stopped(LOSSY, 9), "winner", False),
+        (stopped(LOSSY, 1), "not checked", None),
+        (stopped(LOSSY, 1, error="stopped", interrupted=True), "not checked", None),
+        (stopped(LOSSY, 1, error="the data has ended"), "not checked", None),
+        (stopped(LOSSY, 1, error="NaN", diverged=True), "winner", False),
+        (stopped(LOSSY.replace(workers=8), 1), "not checked", None),
+        # Its other batch size has lost, but this one may not have.
+        (
+            [
+                *reaching(LOSSY.replace(batch_varies=True), 8, 8),
+                *stopped(LOSSY.replace(batch_varies=True, batch=10), 1),
+            ],
+            "not checked",
+            None,
+        ),
+    ],
+)
+def test_no_claim_rests_on_a_run_that_was_cut_short(rival, outcome, pays):
+    verdict = verdict_of(*reaching(SINGLE, 2, 2), *reaching(FAST, 4, 4), *rival)
+    assert (verdict.outcome, verdict.pays) == (outcome, pays)
+
+
+@pytest.mark.parametrize(("seconds", "pays"), [(1, None), (9, True)])
+def test_one_worker_that_was_cut_short_is_not_extrapolated(seconds, pays):
+    verdict = verdict_of(*alone_in(0.005, reaching(FAST, 4, 4)), *stopped(SINGLE, seconds))
+    assert (verdict.pays, verdict.speedup, verdict.one_worker) == (pays, None, None)
+
+
+@pytest.mark.parametrize(("seconds_alone", "pays"), [(2, None), (9, True)])
+def test_clients_are_told_only_that_workers_pay(seconds_alone, pays):
+    runs = [*reaching(SINGLE, seconds_alone, seconds_alone), *reaching(FAST, 4, 4)]
+    assert verdict_of(*(run.replace(has_clients=True) for run in runs)).pays is pays
+
+
+def test_steps_of_an_inexact_strategy_tell_nothing_about_one_worker():
+    assert verdict_of(*alone_in(0.005, reaching(LOSSY, 4, 4))).pays is None

@@ -1,0 +1,37 @@
+"""A small task and clusters on which communication or one slow host decides the step."""
+
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import TensorDataset
+
+import geartrain as gt
+from benchmarks.common.tasks import CORE, cpu_cluster
+from geartrain.simulator.cluster import Device
+
+FAST = cpu_cluster(1, "1000 Gbit/s", "0 us")
+SLOW = cpu_cluster(1, "1 Mbit/s", "1 ms")
+UNEQUAL = cpu_cluster(1, "1000 Gbit/s", "0 us", overrides={"nodes": [{"node": "machine-1", "speed": 1 / 3}]})
+
+
+def with_memory(cluster, memory):
+    (group,) = cluster.nodes
+    group = group.model_copy(update={"device": Device(**{**CORE, "memory": memory})})
+    return cluster.model_copy(update={"nodes": (group,)})
+
+
+def mlp(width=64):
+    return nn.Sequential(nn.Linear(64, width), nn.Tanh(), nn.Linear(width, 4))
+
+
+def make_task(model=mlp, inputs=None, **options):
+    generator = torch.Generator().manual_seed(0)
+    if inputs is None:
+        inputs = torch.randn(512, 64, generator=generator)
+    return gt.Task(
+        model=model,
+        train_data=TensorDataset(inputs, torch.randint(4, (len(inputs),), generator=generator)),
+        loss=lambda model, batch: F.cross_entropy(model(batch[0]), batch[1]),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
+        **options,
+    )

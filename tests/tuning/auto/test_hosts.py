@@ -1,0 +1,47 @@
+"""The measurement of links, on simulated ones whose speed is known."""
+
+import pytest
+
+from benchmarks.common.tasks import cpu_cluster
+from geartrain.simulator.calibration import p2p_benchmark
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.training.core.membership import Members
+from geartrain.tuning.auto.hosts import measure_hosts
+
+
+def measure(ctx):
+    hosts = measure_hosts(ctx, Members(group=ctx.workers, nodes=ctx.nodes), 1.0 + ctx.rank, 4, 1000 - ctx.rank)
+    return hosts, ctx.clock.now()
+
+
+def test_all_find_the_slowest_link_in_seconds():
+    overrides = {"links": [{"node": "machine-2", "direction": "up", "bandwidth": "1 Mbit/s"}]}
+    cluster = cpu_cluster(1, "10 Mbit/s", "2 ms", overrides=overrides)
+    results = SimulatedEngine().run(measure, cluster, workers=3).results
+    ((hosts, _),) = {(hosts, None) for hosts, _ in results}
+    assert hosts.network.bandwidth == pytest.approx(1e6 / 8, rel=0.02)
+    assert hosts.network.latency == pytest.approx(0.002, rel=0.05)
+    assert (hosts.step_times, hosts.memory, hosts.within_host) == ((1.0, 2.0, 3.0), 998, None)
+    assert max(seconds for _, seconds in results) < 3
+
+
+@pytest.mark.parametrize("burst", [32e3, 1e6])
+def test_a_shapers_burst_does_not_count(burst, monkeypatch):
+    rate = 250e3
+    bucket = {"tokens": burst, "time": 0.0}
+    round_trip = p2p_benchmark._PingSender._round_trip
+
+    def shaped(sender, message):
+        clock = sender._ctx.clock
+        tokens = min(burst, bucket["tokens"] + rate * (clock.now() - bucket["time"])) - len(message)
+        clock.sleep(max(0.0, -tokens / rate))
+        bucket.update(tokens=max(0.0, tokens), time=clock.now())
+        round_trip(sender, message)
+
+    monkeypatch.setattr(p2p_benchmark._PingSender, "_round_trip", shaped)
+    record = SimulatedEngine().run(
+        lambda ctx: p2p_benchmark.measure_sustained_link(ctx, ctx.workers, (0, 1)),
+        cpu_cluster(1, "10 Gbit/s", "1 ms"),
+        workers=2,
+    )
+    assert record.results[0].bandwidth == pytest.approx(rate, rel=0.1)

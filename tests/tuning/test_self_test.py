@@ -1,0 +1,144 @@
+"""`geartrain doctor --train`."""
+
+import importlib
+import json
+from dataclasses import replace
+
+import psutil
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, RankFailed
+from geartrain.strategies import STRATEGY_REGISTRY, parse
+
+self_test = importlib.import_module("geartrain.tuning.self_test")
+
+
+def run_self_test(monkeypatch, tmp_path, strategy="ddp", change=lambda options: None, workers=2):
+    """Test one strategy on simulated workers, with `change` applied to the arguments of each training."""
+
+    def train(task, *, device, timeout, **options):
+        options["task"] = task
+        change(options)
+        return gt.train(**options, engine="simulated", cluster="ethernet-10g")
+
+    monkeypatch.setattr(self_test, "train", train)
+    monkeypatch.setattr(self_test._FamilyTester, "_predict", lambda tester, strategy: None)
+    monkeypatch.setattr(self_test, "list_families", lambda: {"family": strategy})
+    report = gt.self_test(workers=workers, device="cpu", out=tmp_path)
+    assert list(tmp_path.iterdir()) == [report.file]
+    assert json.loads(report.file.read_text())["outcome"] == report.outcome
+    assert str(report).lower().startswith(report.outcome)
+    return report
+
+
+def keep_families(monkeypatch, *names):
+    families = self_test.list_families()
+    monkeypatch.setattr(self_test, "list_families", lambda: {name: families[name] for name in names})
+
+
+def test_registered_families_follow_those_that_they_name(monkeypatch):
+    monkeypatch.setattr(self_test, "_CORE_FAMILIES", {"first": "ddp", "last": "fsdp"})
+    monkeypatch.setattr(self_test, "ADDED", self_test.RegisteredFamily(strategy="zero1", after="first"), raising=False)
+    monkeypatch.setattr(self_test, "part_entry_points", lambda group: {"added": f"{self_test.__name__}:ADDED"})
+    assert list(self_test.list_families().items()) == [("first", "ddp"), ("added", "zero1"), ("last", "fsdp")]
+
+
+def test_every_family_of_the_core_has_a_member():
+    def family(strategy):
+        return type(strategy).__module__.split(".")[2]
+
+    tested = {family(parse(text.format(degree=2))) for text in self_test.list_families().values()}
+    core = [name for name, source in STRATEGY_REGISTRY.builtin.items() if source.startswith("geartrain.strategies.")]
+    assert tested >= {family(parse(name)) for name in core if parse(name).effect != "chosen"}
+
+
+@pytest.mark.extended
+def test_other_update_rule_fails(monkeypatch, tmp_path):
+    assert run_self_test(monkeypatch, tmp_path, "local_sgd:period=3").outcome == "failed"
+
+
+@pytest.mark.extended
+def test_resuming_that_starts_over_fails(monkeypatch, tmp_path):
+    def start_over(options):
+        options.update(resume=False, overwrite=True)
+
+    report = run_self_test(monkeypatch, tmp_path, change=start_over)
+    assert report.outcome == "failed" and report.families[0].weight_error < 1e-4
+
+
+@pytest.mark.parametrize(("error", "outcome"), [(RankFailed, "failed"), (ConfigurationError, "not checked")])
+def test_error_is_kept_in_the_report(monkeypatch, tmp_path, error, outcome):
+    def fail(options):
+        raise error("the cause")
+
+    report = run_self_test(monkeypatch, tmp_path, change=fail)
+    assert report.outcome == outcome and "the cause" in report.file.read_text()
+    passed = replace(report.families[0], outcome="passed")
+    assert replace(report, families=(passed, *report.families)).outcome == outcome
+
+
+def test_one_worker_cannot_check_communication(monkeypatch, tmp_path):
+    assert run_self_test(monkeypatch, tmp_path, workers=1).outcome == "not checked"
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_real_processes_pass(monkeypatch, tmp_path):
+    keep_families(monkeypatch, "pipeline")
+    report = gt.self_test(out=tmp_path)
+    (family,) = report.families
+    assert report.outcome == "passed" and family.step_time > 0 and family.predicted_step_time > 0
+
+
+@pytest.mark.extended
+def test_quorum_is_skipped_without_torchft(monkeypatch, tmp_path):
+    keep_families(monkeypatch, "quorum")
+    monkeypatch.setattr(self_test, "find_spec", lambda name: None)
+    report = gt.self_test(device="cpu", out=tmp_path)
+    assert (report.outcome, report.families[0].outcome) == ("passed", "skipped")
+    assert "geartrain[quorum]" in report.families[0].reason
+
+
+@pytest.mark.multi
+@pytest.mark.slow
+def test_quorum_passes_on_loopback_and_leaves_nothing(monkeypatch, tmp_path):
+    if self_test.find_spec("torchft") is None:
+        pytest.skip("torchft is not installed")
+    keep_families(monkeypatch, "quorum")
+    process = psutil.Process()
+    earlier_children = set(process.children(recursive=True))
+
+    def listening():
+        sockets = [item for item in process.net_connections() if item.status == psutil.CONN_LISTEN]
+        return {item.laddr for item in sockets}
+
+    earlier_ports = listening()
+    run_as_hosts = self_test.run_as_hosts
+    addresses = []
+
+    def observe(functions):
+        addresses.extend(address.ip for address in listening() - earlier_ports)
+        return run_as_hosts(functions)
+
+    monkeypatch.setattr(self_test, "run_as_hosts", observe)
+    report = gt.self_test(device="cpu", out=tmp_path)
+    assert report.families[0].outcome == "passed", report.families[0]
+    assert addresses == ["127.0.0.1"] * 2 and listening() == earlier_ports
+    assert list(tmp_path.iterdir()) == [report.file]
+    left = set(process.children(recursive=True)) - earlier_children
+    assert [child for child in left if "resource_tracker" not in " ".join(child.cmdline())] == []
+
+
+@pytest.mark.multi
+@pytest.mark.slow
+def test_overlap_and_restart_pass(monkeypatch, tmp_path):
+    keep_families(monkeypatch, "overlapped", "restart")
+    report = gt.self_test(out=tmp_path)
+    assert report.outcome == "passed", str(report)
+
+
+@pytest.mark.multi
+@pytest.mark.slow
+def test_all_families_pass(tmp_path):
+    assert gt.self_test(out=tmp_path).outcome == "passed"
