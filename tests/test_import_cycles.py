@@ -5,7 +5,7 @@ Unlike the contracts in pyproject.toml, this also counts the imports under `TYPE
 
 import grimp
 
-PACKAGES = ("geartrain.strategies", "geartrain.distributed", "geartrain.papers")
+PACKAGES = ("geartrain.strategies", "geartrain.comm", "geartrain.papers")
 
 
 def imports_in_cycles(graph, package):

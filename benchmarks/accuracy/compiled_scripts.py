@@ -6,7 +6,8 @@
 Each log begins with its script. The only edit is a shorter validation, which is not timed. The tokens are random. The
 measured time is the median of the early steps, since later ones have longer attention windows.
 
-The constants for compiled code in `geartrain.simulator.graph.framework_overhead` were chosen on the records marked "fit".
+The constants for compiled code in `geartrain.simulator.graph.framework_overhead` were chosen on the records marked
+"fit".
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Literal, get_args
 
-from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Roles
 from geartrain.training.core.strategy_options import Count, OptionGroup, Proportion, Range, UserClass, changed_options
 

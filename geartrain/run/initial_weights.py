@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.runtime.launch.launch import LaunchedJob
-from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.task.definition import Task
 from geartrain.training.task.dry_run import is_too_large_for_dry_run
+from geartrain.training.task.meta_model import build_meta_model
 
 logger = logging.getLogger(__name__)
 

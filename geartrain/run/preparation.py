@@ -23,7 +23,6 @@ from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, Ro
 from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.simulator.graph.framework_overhead import with_framework_timing
 from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkProfile, load_framework
-from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
@@ -38,6 +37,7 @@ from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
 from geartrain.training.results.run_result import RunCommand, RunSetup
 from geartrain.training.task.definition import Task, data_sources, has_clients, plateau_mode
+from geartrain.training.task.meta_model import build_meta_model
 from geartrain.training.task_host import QuorumConfig
 from geartrain.training.trace.run_files import to_jsonable
 from geartrain.training.trace.step_times import WARMUP_STEPS

@@ -22,11 +22,11 @@ from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.run.options import RunOptions
 from geartrain.run.run import Run, unchecked_copy
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch
-from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task, data_sources, with_train_data_as_shard
 from geartrain.training.task.dry_run import is_too_large_for_dry_run
 from geartrain.training.task.fingerprint import fingerprint, stable_fingerprint
+from geartrain.training.task.meta_model import build_meta_model
 from geartrain.training.task.rng import fork_rng
 
 _NUM_SAMPLES = 32

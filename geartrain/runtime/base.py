@@ -9,9 +9,9 @@ from typing import Any, ClassVar
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.simulator.cluster.injected_faults import FaultKind
-from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.training.core.context import Context
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.trace.rank_log import RunRecord
 
 

@@ -9,7 +9,6 @@ Building blocks for analytical cost models are in `geartrain.simulator.costs.ter
 """
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import (
     BucketExchange,
@@ -19,6 +18,7 @@ from geartrain.training.core.hooks import (
     TrainingLoop,
     bucketed_hooks,
 )
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, RankCount, Size

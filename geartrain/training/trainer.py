@@ -24,7 +24,6 @@ from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView
-from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.training.batch_split import describe_batch_split, split_global_batch
 from geartrain.training.callbacks import Callback
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, check_whole_replicas
@@ -47,6 +46,7 @@ from geartrain.training.core.protocols import (
     SendsWeightsToEvaluate,
 )
 from geartrain.training.core.quorum import unsupported_strategy_error
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import (
     OnLostWorker,
     Strategy,

@@ -16,8 +16,8 @@ from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import plan, tune_strategy_options
 from geartrain.planning.types import PlanCandidate
 from geartrain.simulator.prediction.analytical import predict
-from geartrain.simulator.workload.spec import Block
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
+from geartrain.training.analysis.structure import Block
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import replace_options
 from geartrain.tuning.layout_search.evaluator import LayoutEvaluator

@@ -38,15 +38,16 @@ from geartrain.comm.collectives.p2p import post_batched_send_recv, post_recv, po
 from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.base import Exchange, Phases, Reduction, aggregate
 from geartrain.comm.exchange.transfers import Transfer, TransferCost
-from geartrain.simulator.capture.memory_tracker import AllocationTracker
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import ComputeTimeFn, OpCost
+from geartrain.simulator.compute.models import ComputeTimeFn
 from geartrain.simulator.network.transfer_times import transfer_time
 from geartrain.simulator.step_cost import Traffic
+from geartrain.training.analysis.allocations import AllocationTracker
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CoordinationMessage
 from geartrain.training.core.membership import Members
+from geartrain.training.core.op_cost import OpCost
 
 SERVER_LOG_NAME = "server"
 UPLOAD_TAG = 1

@@ -18,7 +18,6 @@ from geartrain.papers.daso.node_average import LeaderChannel, intra_node_collect
 from geartrain.papers.daso.schedule import LossAdaptiveSyncSchedule
 from geartrain.papers.shared.baselines import equals_baseline
 from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
-from geartrain.simulator.capture.forward_trace import repeatable_hook
 from geartrain.simulator.costs import local_sgd as cost
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.terms import (
@@ -34,6 +33,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import Bucket, bucket_layouts, trainable_parameters
+from geartrain.training.core.compute_accounting import repeatable_hook
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.strategy_api import Context, GradientSyncHooks, NoOpHooks, StepHooks, TrainingLoop

@@ -20,8 +20,8 @@ from torch import Tensor
 
 from geartrain.papers.shared.graph.message_passing import NeighborSum, SortedEdges
 from geartrain.simulator.capture.op_cost import dtype_key
-from geartrain.simulator.compute.models import OpCost
 from geartrain.training.core.compute_accounting import add_simulated_op_time, simulated_device, untimed
+from geartrain.training.core.op_cost import OpCost
 
 # These sizes are fixed, because the blocks decide the order of summation, which should not depend on the processor.
 _CORE_CACHE_BYTES = 2**20

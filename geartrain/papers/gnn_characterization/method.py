@@ -20,9 +20,10 @@ from geartrain.papers.shared.graph.message_passing import LocalGraph, patch_laye
 from geartrain.papers.shared.graph.subgraph_check import find_subgraph_output_mismatch
 from geartrain.papers.shared.graph.task import GRAPH_TASKS, GraphTask
 from geartrain.simulator.capture.op_cost import stored_bytes
-from geartrain.simulator.compute.host_work import host_device_copy_cost, host_graph_sampling_cost, host_memory_copy_cost
+from geartrain.simulator.compute.host_work import host_graph_sampling_cost
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
+from geartrain.training.core.op_cost import host_device_copy_cost, host_memory_copy_cost
 from geartrain.training.core.strategy import Equivalence, Paper, Strategy
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker

@@ -22,12 +22,13 @@ from geartrain.papers.shared.sparse_linear.worker import (
     per_sample_sgd_cost,
 )
 from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, host_resources_per_rank
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, OpCost
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs.terms import Placement
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.workload.spec import Workload
 from geartrain.training.batch_split import shard_range
 from geartrain.training.core.compute_accounting import add_simulated_op_time
+from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.strategy import Paper, Roles, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Range, RankCount
 from geartrain.training.strategy_api import Context, Task, Worker

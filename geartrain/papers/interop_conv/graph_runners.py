@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor, fx
 
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.papers.interop_conv.kernel_scheduling import ScheduledKernel
 from geartrain.papers.interop_conv.operator_graph import OperatorGraph
-from geartrain.simulator.capture.memory_tracker import tensors_in
 from geartrain.training.core.context import Context, Queue
 
 

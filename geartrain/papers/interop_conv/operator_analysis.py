@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
+from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.units import format_time
 from geartrain.papers.interop_conv import kernel_scheduling
 from geartrain.papers.interop_conv.operator_graph import (
@@ -19,7 +20,6 @@ from geartrain.papers.interop_conv.operator_graph import (
     record_operators,
 )
 from geartrain.papers.shared.conv_algorithms import ConvShape, algorithm_costs
-from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.simulator.cluster.device import Device, load_device
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
 

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.simulator.capture.memory_tracker import tensors_in
 
 FIXED_CHANNEL_ID = 0
 """The id of all channels that cannot be removed, such as input features and output classes."""

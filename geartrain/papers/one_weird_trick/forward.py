@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.tensor_trees import map_tensors
 from geartrain.common.torch_compat.modules import intercept_module_calls
-from geartrain.simulator.capture.memory_tracker import map_tensors
 from geartrain.training.layout import ShardedHead
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task

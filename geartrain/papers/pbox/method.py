@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.strategies.servers.parameter_server import ParameterServer
 from geartrain.strategies.servers.partition import ServerPartition, rack_workers
 from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Equivalence, Paper, Roles
 from geartrain.training.core.strategy_options import RankCount, Size
 

@@ -20,8 +20,9 @@ from dataclasses import dataclass
 
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
 from geartrain.simulator.cluster.device import Device
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.workload.spec import Kernel, Workload
+from geartrain.training.core.op_cost import OpCost
 
 _CONV_OP_NAME = "aten.convolution.default"
 _INPUT_TILE = 6

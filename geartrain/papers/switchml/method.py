@@ -42,7 +42,6 @@ from geartrain.papers.switchml.protocol.packets import HEADER_BYTES
 from geartrain.papers.switchml.protocol.quantization import dequantize_cost, quantize_cost
 from geartrain.papers.switchml.protocol.sliding_window import num_header_only_packets
 from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
-from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.simulator.cluster.spec import Matrix
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
@@ -50,6 +49,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.compute_accounting import untimed
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Positive, Range, Size
 from geartrain.training.strategy_api import (

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.nn import functional as F
 
+from geartrain.common.tensor_trees import map_tensors
 from geartrain.papers.universal_perf.cost import NUM_REQUEST_PARTS
-from geartrain.simulator.capture.memory_tracker import map_tensors
 from geartrain.training.core.buckets import is_gradient_unused
 from geartrain.training.strategy_api import Context, StrategyError
 

@@ -128,8 +128,9 @@ class TableWise(Strategy):
             check_task_supports_table_sharding,
             find_embedding_tables,
         )
-        from geartrain.simulator.models.tracing.meta_device import build_meta_model, copy_to_meta
+        from geartrain.simulator.models.tracing.meta_device import copy_to_meta
         from geartrain.simulator.timing_only.task import TimingOnlyTask
+        from geartrain.training.task.meta_model import build_meta_model
 
         if isinstance(task, TimingOnlyTask):
             self._build_step_cost_model(task.workload, num_workers).check_optimizer_is_modeled()

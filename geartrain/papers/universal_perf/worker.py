@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from geartrain.comm.gradients.grad_reduce import make_grad_reducer
 from geartrain.papers.universal_perf.cost import embedding_table_specs
 from geartrain.papers.universal_perf.lookup import RemoteEmbeddingBag, ShardedTableLookups
-from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.execution.deferred_init import DeferredInitModel
@@ -30,6 +29,7 @@ from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.worker import ParameterAccess, StepResult
 from geartrain.training.strategy_api import Context, StrategyError, Task, TaskWorker, TrainingLoop
 from geartrain.training.task.batch import Batches
+from geartrain.training.task.meta_model import build_meta_model
 
 
 def find_embedding_tables(model: nn.Module) -> dict[str, nn.EmbeddingBag]:

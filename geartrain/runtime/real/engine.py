@@ -27,9 +27,10 @@ from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.in_process import run_in_process
 from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.training.core.context import Context
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trainer import Trainer

@@ -27,9 +27,10 @@ from geartrain.runtime.launch.signals import SignalReceived
 from geartrain.runtime.launch.watchdog.rank_watchdog import RankWatchdog
 from geartrain.runtime.real.context import RealContext
 from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
-from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.training.core.context import Context
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trace.rank_log import RankLog, RunRecord

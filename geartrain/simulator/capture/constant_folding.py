@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from geartrain.common.tensor_trees import map_tensors, storage_key, tensors_in
 from geartrain.common.torch_compat import without_dispatch_modes
 from geartrain.common.torch_compat.introspection import operator_schema
-from geartrain.simulator.capture.memory_tracker import map_tensors, storage_key, tensors_in
 
 _MAX_FOLDED_NUMEL = 1 << 22
 """Maximum number of elements of a constant-folded tensor."""

@@ -7,10 +7,10 @@ repetition: an `autograd.Function`, a hook, a tensor subclass or a recomputation
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,29 +24,14 @@ from geartrain.common.torch_compat.autograd_graph import (
     read_autograd_graph,
 )
 from geartrain.common.torch_compat.introspection import storage_data_address
-from geartrain.simulator.compute.models import OpCost
-
-_Hook = TypeVar("_Hook", bound=Callable[..., Any])
+from geartrain.training.core.compute_accounting import is_repeatable_hook
+from geartrain.training.core.op_cost import OpCost
 
 _SPECIAL_FLOATS = frozenset({-2.0, -1.0, -0.5, 0.0, 0.5, 1.0, 2.0, 3.0})
 """Factors and exponents for which backward formulas have shortcuts. Others, such as an annealed weight, are alike."""
 
 _MODE_DEPENDENT_NODES = ("Prod", "Cumprod", "Linalg")
 """Backward formulas that round differently under a dispatch mode, so that reuse would change the gradients."""
-
-
-def repeatable_hook(hook: _Hook) -> _Hook:
-    """Declare that a gradient hook runs the same operators whenever the same backward pass repeats.
-
-    It may touch only its own rank's tensors and draw no random numbers, except in `call_outside_cached_costs`.
-    """
-    vars(hook)["is_repeatable"] = True
-    return hook
-
-
-def is_repeatable_hook(hook: Callable[..., Any]) -> bool:
-    """Return whether `hook` was declared with `repeatable_hook`."""
-    return getattr(hook, "is_repeatable", False) is True
 
 
 @dataclass(frozen=True)

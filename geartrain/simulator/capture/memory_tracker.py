@@ -8,18 +8,15 @@ Workspace that a kernel allocates and frees internally is not a tensor and is no
 
 from __future__ import annotations
 
-import copy
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
-from torch import Tensor, nn
-from torch.multiprocessing.reductions import StorageWeakRef
+from torch import nn
 
-from geartrain.common.torch_compat import DispatchMode, in_backward
+from geartrain.common.torch_compat import in_backward
 from geartrain.simulator.workload.spec import LinearInBatchSize, PeakMemory, StepMemory
 from geartrain.simulator.workload.transforms import upper_envelope
+from geartrain.training.analysis.allocations import AllocationTracker
 
 
 def fit_step_memory(
@@ -48,53 +45,6 @@ def fit_live_bytes(small_bytes: Sequence[int], large_bytes: Sequence[int], batch
         small_bytes = [max(small_bytes, default=0)]
         large_bytes = [max(large_bytes, default=0)]
     return tuple(_fit_bytes_to_batch_size(*pair, batches) for pair in zip(small_bytes, large_bytes, strict=True))
-
-
-class AllocationTracker(DispatchMode):
-    """Dispatch mode that counts the bytes of live operator outputs, ignoring preexisting tensors.
-
-    Attributes:
-        live_bytes: Bytes currently allocated.
-        peak_bytes: Maximum of `live_bytes` so far.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.live_bytes = self.peak_bytes = 0
-        self._storages: dict[StorageWeakRef, weakref.ref[torch.UntypedStorage]] = {}
-
-    def after_op(self, output: Any) -> None:
-        """Update the peak of allocated bytes after an operator has returned `output`."""
-        self.peak_bytes = max(self.peak_bytes, self.live_bytes)
-
-    def is_tracked(self, tensor: Tensor) -> bool:
-        """Return whether the tensor's storage has been seen as an operator input or output and is still alive."""
-        return storage_key(tensor) in self._storages
-
-    def _track_tensor_storages(self, value: Any, *, new: bool) -> None:
-        for tensor in tensors_in(value):
-            if tensor.layout is torch.strided:
-                storage = tensor.untyped_storage()
-                key = StorageWeakRef(storage)
-                if key not in self._storages:
-                    self._storages[key] = self._track_storage(storage, key, storage.nbytes() if new else 0)
-
-    def _track_storage(
-        self, storage: torch.UntypedStorage, key: StorageWeakRef, nbytes: int
-    ) -> weakref.ref[torch.UntypedStorage]:
-        def on_free(_: object) -> None:
-            self.live_bytes -= nbytes
-            del self._storages[key]
-
-        self.live_bytes += nbytes
-        return weakref.ref(storage, on_free)
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self._track_tensor_storages((args, kwargs), new=False)
-        out = func(*args, **(kwargs or {}))
-        self._track_tensor_storages(out, new=True)
-        self.after_op(out)
-        return out
 
 
 class StepMemoryTracker(AllocationTracker):
@@ -153,50 +103,6 @@ class StepMemoryTracker(AllocationTracker):
             self.backward_fresh.append(self.live_bytes)
             self.backward_kept.append(self.live_bytes - self._gradients)
             self._on_sample(self.live_bytes - self._gradients)
-
-
-def storage_key(tensor: Tensor) -> StorageWeakRef:
-    """Return a hashable key for the tensor's storage. Views have the key of their base."""
-    return StorageWeakRef(tensor.untyped_storage())
-
-
-def tensors_in(value: Any) -> Iterator[Tensor]:
-    """Yield all tensors in a nested structure of mappings, lists and tuples."""
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, Mapping):
-        for item in value.values():
-            yield from tensors_in(item)
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from tensors_in(item)
-
-
-def plain_tensors_in(value: Any) -> Iterator[Tensor]:
-    """Yield the tensors in a nested structure that have a storage: neither sparse ones nor tensor subclasses."""
-    for tensor in tensors_in(value):
-        if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
-            yield tensor
-
-
-def tensor_storages_in(value: Any) -> list[torch.UntypedStorage]:
-    """Return the storages of the plain tensors in a nested structure."""
-    return [tensor.untyped_storage() for tensor in plain_tensors_in(value)]
-
-
-def map_tensors(value: Any, fn: Callable[[Tensor], Tensor]) -> Any:
-    """Return a copy of a nested structure with `fn` applied to each tensor."""
-    if isinstance(value, Tensor):
-        return fn(value)
-    if isinstance(value, Mapping):
-        mapped: Any = copy.copy(value)
-        for key, item in value.items():
-            mapped[key] = map_tensors(item, fn)
-        return mapped
-    if isinstance(value, list | tuple):
-        items = [map_tensors(item, fn) for item in value]
-        return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
-    return value
 
 
 # --- lines ------------------------------------------------------------------------------------------------------------

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from geartrain.simulator.capture.op_cost import ZERO_COST, estimate_op_cost
-from geartrain.simulator.compute.models import OpCost
 from geartrain.training.core.compute_accounting import add_simulated_op_time
+from geartrain.training.core.op_cost import OpCost
 
 _ATEN_COPY_OP = torch.ops.aten.copy_.default
 _copy_costs: dict[tuple[Any, ...], OpCost] = {}

@@ -20,7 +20,7 @@ from geartrain.simulator.cluster.measurements import (
     find_provenance,
 )
 from geartrain.simulator.cluster.overrides import LinkOverride, NodeOverride, Overrides, PairOverride, Straggler
-from geartrain.simulator.cluster.placement import DeviceSpeed, Placement, ServicePlacement
+from geartrain.simulator.cluster.placement import DeviceSpeed, Placement
 from geartrain.simulator.cluster.spec import (
     Cluster,
     CollectivesConfig,
@@ -34,6 +34,7 @@ from geartrain.simulator.cluster.spec import (
     TwoLevelTopology,
 )
 from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX, Link, Route, Topology, build_topology
+from geartrain.training.core.services import ServicePlacement
 
 __all__ = [
     "FaultAction",

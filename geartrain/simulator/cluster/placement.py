@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,25 +17,7 @@ from geartrain.simulator.cluster.measurements import CollectiveTimeCurve
 from geartrain.simulator.cluster.overrides import Straggler
 from geartrain.simulator.cluster.spec import Cluster, Host, Matrix, NodeGroup, Star, TwoLevelTopology
 from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX, Link, Route, build_topology, switched_routes
-
-
-@dataclass(frozen=True)
-class ServicePlacement:
-    """The requested location of a non-training rank, such as a parameter server.
-
-    Args:
-        name: Service name, e.g. "server".
-        where: "dedicated" (its own node), "colocated" (a worker's device) or "switch".
-        colocated_with: Rank of that worker. Only for "colocated".
-        rack: Rack index. Only for "dedicated". Services of one rack share a node, one device each, until it is full.
-        may_colocate: Only for "dedicated". If the workers leave no node free, share the first worker's device.
-    """
-
-    name: str
-    where: Literal["dedicated", "colocated", "switch"] = "dedicated"
-    colocated_with: int | None = None
-    rack: int | None = None
-    may_colocate: bool = False
+from geartrain.training.core.services import ServicePlacement
 
 
 @dataclass(frozen=True, slots=True)

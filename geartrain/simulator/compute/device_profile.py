@@ -25,11 +25,12 @@ from geartrain.simulator.compute.matmul_dims import (
     equivalent_matmul_dims,
     op_base_name,
 )
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, OpCost
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.compute.op_table import (
     FlopOrByteCount,
     Seconds,
 )
+from geartrain.training.core.op_cost import OpCost
 
 _FILE_FORMAT_TAG = "geartrain profile 1"
 _MAX_FILE_BYTES = 2**28  # chosen

@@ -17,15 +17,17 @@ from dataclasses import dataclass
 
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Host
-from geartrain.simulator.compute.models import OpCost
+from geartrain.training.core.op_cost import (
+    DISK_OP,
+    HOST_COPY_OP,
+    HOST_GATHER_OP,
+    HOST_UPDATE_OP,
+    OpCost,
+)
 
-HOST_COPY_OP = "copy between device and host"
-HOST_UPDATE_OP = "update on the host"
-_HOST_GATHER_OP = "gather on the host"
 _HOST_SAMPLING_OP = "sample edges on the host"
 _HOST_LOOP_OP = "compiled loop on the host"
-_DISK_OP = "transfer between host and disk"
-HOST_OPS = frozenset({HOST_COPY_OP, HOST_UPDATE_OP, _HOST_GATHER_OP, _HOST_SAMPLING_OP, _HOST_LOOP_OP, _DISK_OP})
+HOST_OPS = frozenset({HOST_COPY_OP, HOST_UPDATE_OP, HOST_GATHER_OP, _HOST_SAMPLING_OP, _HOST_LOOP_OP, DISK_OP})
 
 _SAMPLED_EDGES_PER_SECOND = 6e6  # on one core; our sampler reached 3.7 to 6.3 million
 _SCATTERED_MULTIPLY_ADDS_PER_SECOND = 5e8  # on one core; real runs are within a factor of two
@@ -69,13 +71,13 @@ class HostResourcesPerRank:
         """Return the seconds of a host-device copy or of work on the host, or None for any other operator."""
         if op_cost.name == HOST_COPY_OP:
             return op_cost.nbytes / self.link_bandwidth if self.link_bandwidth else 0.0
-        if op_cost.name == _DISK_OP:
+        if op_cost.name == DISK_OP:
             return op_cost.nbytes / self.storage_bandwidth
         if op_cost.name == _HOST_LOOP_OP:
             return op_cost.flop / (_SCATTERED_MULTIPLY_ADDS_PER_SECOND * self.core_fraction)
         if op_cost.name == _HOST_SAMPLING_OP:
             return op_cost.flop / (_SAMPLED_EDGES_PER_SECOND * self.core_fraction)
-        return op_cost.nbytes / self.optimizer_bandwidth if op_cost.name in (HOST_UPDATE_OP, _HOST_GATHER_OP) else None
+        return op_cost.nbytes / self.optimizer_bandwidth if op_cost.name in (HOST_UPDATE_OP, HOST_GATHER_OP) else None
 
 
 def host_resources_per_rank(placement: Placement, rank: int) -> HostResourcesPerRank:
@@ -101,21 +103,6 @@ def host_resources_per_rank(placement: Placement, rank: int) -> HostResourcesPer
     )
 
 
-def host_device_copy_cost(nbytes: int) -> OpCost:
-    """Return the cost of copying `nbytes` bytes between a device and its host."""
-    return OpCost(HOST_COPY_OP, flop=0.0, nbytes=nbytes)
-
-
-def disk_transfer_cost(nbytes: int) -> OpCost:
-    """Return the cost of reading or writing `nbytes` bytes on the host's disk."""
-    return OpCost(_DISK_OP, flop=0.0, nbytes=nbytes)
-
-
-def host_memory_copy_cost(nbytes: int) -> OpCost:
-    """Return the cost of copying `nbytes` bytes within host memory, such as scattered rows into one buffer."""
-    return OpCost(_HOST_GATHER_OP, flop=0.0, nbytes=2 * nbytes)
-
-
 def host_graph_sampling_cost(num_edges: int) -> OpCost:
     """Return the cost of sampling `num_edges` edges of a graph on one CPU core."""
     return OpCost(_HOST_SAMPLING_OP, flop=num_edges, nbytes=0.0)
@@ -131,12 +118,3 @@ def count_row_multiply_adds(rows: float, width: int) -> float:
     if width <= 1:
         return rows * width
     return rows * (_ROW_START_MULTIPLY_ADDS + width / _VECTOR_SPEEDUP)
-
-
-def host_optimizer_step_cost(nbytes: float, state: float) -> OpCost:
-    """Return the cost of an optimizer step on the host for `nbytes` bytes of parameters.
-
-    Args:
-        state: Optimizer state bytes per parameter byte.
-    """
-    return OpCost(HOST_UPDATE_OP, flop=0.0, nbytes=nbytes * (3 + 2 * state))

@@ -34,37 +34,8 @@ from geartrain.simulator.compute.kernel_efficiency import (
 )
 from geartrain.simulator.compute.matmul_dims import equivalent_matmul_dims
 from geartrain.simulator.compute.op_table import TimingTable
-from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, EmbeddingLookup, Kernel, Layer, Workload
-
-
-@dataclass(frozen=True, slots=True)
-class OpCost:
-    """The FLOPs, memory traffic and launches of one kernel or a sequence of kernels.
-
-    Attributes:
-        name: Label in the timeline, e.g. "aten.mm".
-        flop: Floating-point operations.
-        nbytes: Device-memory traffic in bytes.
-        dtype: Compute dtype, a key of `Device.flops`.
-        num_kernels: Number of kernel launches.
-        key: `(operator, shapes, dtypes)` for lookup in a timing table, or None.
-        kernels: Costs of the individual kernels, if known. Only per-kernel compute models use them.
-        lookup: Embedding access pattern, with the total number of lookups in `per_sample`.
-        causal: Whether the kernel is fused attention with a causal mask. `flop` includes the masked scores.
-        fixed_seconds: A time that simulations use instead of an estimate, such as that of concurrent kernels.
-    """
-
-    name: str
-    flop: float
-    nbytes: float
-    dtype: str = "fp32"
-    num_kernels: int = 1
-    key: Any = None
-    kernels: tuple[OpCost, ...] = field(default=(), hash=False)
-    lookup: EmbeddingLookup | None = None
-    causal: bool = False
-    fixed_seconds: float | None = None
-
+from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Kernel, Layer, Workload
+from geartrain.training.core.op_cost import OpCost
 
 ComputeTimeFn = Callable[[Sequence[OpCost]], float]
 """Function that returns the seconds a sequence of operators takes on the slowest worker."""

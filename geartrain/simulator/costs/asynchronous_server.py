@@ -19,13 +19,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.terms import TransferSpec
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.servers.asynchronous import AsyncServerConfig
 from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
+from geartrain.training.core.op_cost import OpCost
 
 
 @dataclass(frozen=True, kw_only=True)

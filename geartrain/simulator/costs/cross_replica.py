@@ -11,12 +11,13 @@ from dataclasses import dataclass, replace
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
+from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.layout import ParallelLayout
 

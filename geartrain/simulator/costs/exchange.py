@@ -16,12 +16,13 @@ from geartrain.comm.exchange.server import RoundTrip, serving_rank
 from geartrain.comm.exchange.transfers import Transfer, TransferCost
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.capture.memory_tracker import AllocationTracker
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, ComputeTimeFn, OpCost
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, ComputeTimeFn
 from geartrain.simulator.costs.bucket import BucketCost, Shapes, make_time_estimator
 from geartrain.simulator.step_cost import Traffic, sum_traffic_by_rank
+from geartrain.training.analysis.allocations import AllocationTracker
+from geartrain.training.core.op_cost import OpCost
 
 DTYPES = {"fp64": torch.float64, "fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 """The dtypes of buckets, by their names in a `Workload`."""

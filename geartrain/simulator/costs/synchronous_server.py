@@ -17,13 +17,14 @@ from dataclasses import dataclass, replace
 
 from geartrain.comm.gradients.shards import shard_sizes
 from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import make_time_estimator
 from geartrain.simulator.costs.terms import TransferSpec
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.servers.partition import PartitionFn, ServerPartition
+from geartrain.training.core.op_cost import OpCost
 
 _MAX_MODELED_CHUNKS = 256
 """Most parameter chunks that the cost model times one by one. More are approximated by this many larger ones."""

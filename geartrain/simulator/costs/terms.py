@@ -12,10 +12,8 @@ from geartrain.common.cache import IdentityKey
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement as Placement
-from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
 from geartrain.simulator.compute.models import ComputeModel as ComputeModel
-from geartrain.simulator.compute.models import OpCost as OpCost
 from geartrain.simulator.compute.models import StepTimes, optimizer_step_op_cost, step_times
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
 from geartrain.simulator.memory import GradientStorage
@@ -32,6 +30,8 @@ from geartrain.simulator.workload.spec import Workload as Workload
 from geartrain.training import batch_split
 from geartrain.training.batch_split import DataShardFn
 from geartrain.training.core.bucket_plan import assign_buckets
+from geartrain.training.core.op_cost import OpCost as OpCost
+from geartrain.training.core.services import ServicePlacement
 
 
 def local_batch_sizes(

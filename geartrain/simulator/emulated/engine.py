@@ -31,7 +31,7 @@ from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.engine import FunctionProgram
 from geartrain.runtime.real.rank import RankLayout
 from geartrain.simulator.cluster.fault_schedule import FaultSchedule, list_fault_events
-from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.simulator.compute.host_work import host_resources_per_rank
@@ -50,6 +50,7 @@ from geartrain.simulator.emulated.spawn import (
 )
 from geartrain.simulator.emulated.supervisor_messages import EmulatedRunResult
 from geartrain.training.core.context import Context
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.trace.rank_log import RunRecord
 

@@ -7,8 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from itertools import groupby
 
-from geartrain.simulator.compute.host_work import host_device_copy_cost
-from geartrain.simulator.compute.models import OpCost, backward_op_cost, forward_op_cost
+from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile
 from geartrain.simulator.graph.kernel_fusion import (
     chunk_logits,
@@ -30,18 +29,11 @@ from geartrain.simulator.graph.nodes import Allocate, CollectiveKind, GraphNode,
 from geartrain.simulator.graph.weight_slicing import WeightSlicing
 from geartrain.simulator.memory import peak_bytes_at_batch_size
 from geartrain.simulator.workload.low_precision import add_quantization_kernels
-from geartrain.simulator.workload.spec import (
-    BatchDependentDim,
-    EmbeddingLookup,
-    Kernel,
-    Layer,
-    ParameterSpec,
-    PeakMemory,
-    Workload,
-)
+from geartrain.simulator.workload.spec import BatchDependentDim, Kernel, Layer, ParameterSpec, PeakMemory, Workload
 from geartrain.simulator.workload.transforms import ELEMENT_SIZES, input_bytes, with_kernels, with_weight_casts
 from geartrain.strategies.model_parallel.fsdp_units import has_no_empty_shard
 from geartrain.strategies.model_parallel.pipeline_schedules import ActionKind
+from geartrain.training.core.op_cost import EmbeddingLookup, OpCost, host_device_copy_cost
 from geartrain.training.layout import ActivationCheckpoint, BlockPlan, MeshAxes
 
 _TP_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"columns": "columns", "between": "between", "rows": "rows"}

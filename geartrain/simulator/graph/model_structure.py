@@ -10,9 +10,10 @@ from typing import Literal, NamedTuple
 from geartrain.simulator.compute.matmul_dims import op_base_name
 from geartrain.simulator.graph.kernel_sharding import find_matmul, has_batch_dim
 from geartrain.simulator.workload.low_precision import remove_quantization_kernels
-from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Block, Layer, ParameterSpec, PeakMemory, Workload
+from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, PeakMemory, Workload
 from geartrain.simulator.workload.transforms import with_kernels
 from geartrain.strategies.model_parallel.fsdp_units import enclosing_module
+from geartrain.training.analysis.structure import Block
 
 LayerRole = Literal["other", "columns", "between", "rows", "embedding", "table", "head", "loss", "experts"]
 """A layer's role in model parallelism.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from geartrain.simulator.compute.models import OpCost
+from geartrain.training.core.op_cost import OpCost
 from geartrain.training.layout import MeshAxes
 
 CollectiveKind = Literal["all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "reduce"]

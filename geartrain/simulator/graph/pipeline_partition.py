@@ -11,13 +11,14 @@ import numpy as np
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.device import Device
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.block_passes import BlockSharding, build_block_subgraph
 from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.simulator.graph.kernel_sharding import find_matmul, numel_per_sample
 from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.training.batch_split import even_split_size
+from geartrain.training.core.op_cost import OpCost
 from geartrain.training.layout import ParallelLayout
 
 _seconds_by_block: LRUCache[float] = LRUCache(512)

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.async_launch import HostAndDeviceClocks
 from geartrain.simulator.compute.host_work import HOST_OPS, host_resources_per_rank
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
 from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.simulator.graph.nodes import (
@@ -30,6 +30,7 @@ from geartrain.simulator.graph.nodes import (
     WaitEvent,
 )
 from geartrain.simulator.network.transfer_times import CommTime
+from geartrain.training.core.op_cost import OpCost
 
 
 class StreamBusyTime(NamedTuple):

@@ -21,9 +21,9 @@ from geartrain.simulator.models.hf_auto_model import (
 )
 from geartrain.simulator.models.hf_builtin_configs import find_builtin_hf_config
 from geartrain.simulator.models.hf_download import load_hf_config
-from geartrain.simulator.models.tracing.meta_device import SkipInitMode
 from geartrain.simulator.models.workload_options import WorkloadOptions
 from geartrain.simulator.workload.spec import Workload
+from geartrain.training.task.meta_model import SkipInitMode
 
 Config = Mapping[str, Any]
 

@@ -8,15 +8,7 @@ from typing import TypeVar
 
 from geartrain.simulator.models.workload_options import WorkloadOptions
 from geartrain.simulator.workload.low_precision import MATMUL_FORMATS, with_8bit_adam_state, with_low_precision_matmuls
-from geartrain.simulator.workload.spec import (
-    UNUSED_PARAMS_LAYER,
-    Layer,
-    LinearInBatchSize,
-    ParameterSpec,
-    SequenceParallelBlock,
-    TensorParallelLinearPair,
-    Workload,
-)
+from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, LinearInBatchSize, ParameterSpec, Workload
 from geartrain.simulator.workload.transforms import (
     step_memory_from_layers,
     with_activation_checkpointing,
@@ -24,6 +16,7 @@ from geartrain.simulator.workload.transforms import (
     with_master_weights,
     with_peak_envelopes,
 )
+from geartrain.training.analysis.structure import SequenceParallelBlock, TensorParallelLinearPair
 
 _Item = TypeVar("_Item")
 _Rename = Callable[[str], str]

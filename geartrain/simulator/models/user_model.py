@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.common.usercode.loader import load_user_function
-from geartrain.simulator.capture.memory_tracker import tensors_in
 from geartrain.simulator.capture.trace_errors import explain_trace_errors
 from geartrain.simulator.models.tracing.traceable_model import Model as Model
 from geartrain.simulator.models.tracing.traceable_model import trace_model

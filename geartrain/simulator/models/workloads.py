@@ -37,7 +37,8 @@ def get_workload(model: str | WorkloadSpec, *devices: Device) -> Workload:
     """Return the traced training-step costs of a model, cached per process.
 
     Args:
-        model: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.simulator.models.hf_workloads`); "timm:NAME"; or
+        model: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.simulator.models.hf_workloads`);
+            "timm:NAME"; or
             "path/to/file.py:function" (see `geartrain.simulator.models.user_model`). Options may follow, as in
             ":dtype=bf16,activation_checkpoint=blocks" (see `geartrain.simulator.models.workload_options`).
         devices: The devices that will run it. Transformers default to bf16 mixed precision, unless

@@ -2,7 +2,8 @@
 
     T = latency_terms * alpha + critical_bytes / bandwidth + reduced_bytes * gamma
 
-Each algorithm maps `CollectiveArgs` to an `AlgorithmCost`, from which `geartrain.simulator.network.collectives` builds a plan.
+Each algorithm maps `CollectiveArgs` to an `AlgorithmCost`, from which `geartrain.simulator.network.collectives` builds
+a plan.
 
 Sources: the ring formulas follow the comparison of parameter server, peer-to-peer and ring by Alqahtani and Demirbas
 (2019, arXiv 1909.02061). Binomial trees, pipelines, and recursive doubling and halving are textbook algorithms.

@@ -14,7 +14,8 @@ With n ranks, `nbytes` is the size of:
     all_to_all                      one rank's input: n shards, including its own
     barrier                         nothing
 
-The thresholds in `choose_algorithm` are assumed, not measured. For sources, see `geartrain.simulator.network.algorithms`.
+The thresholds in `choose_algorithm` are assumed, not measured. For sources, see
+`geartrain.simulator.network.algorithms`.
 """
 
 from __future__ import annotations

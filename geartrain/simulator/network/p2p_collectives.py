@@ -2,9 +2,9 @@
 
     time = sum over phases of count * (one round of concurrent messages + the reduction, if any)
 
-Algorithm names and byte counts match `geartrain.simulator.network.collectives`. This module also specifies which messages are
-concurrent, and counts no message for an empty shard. "hierarchical" exists only here, because plans do not know which
-ranks share a node:
+Algorithm names and byte counts match `geartrain.simulator.network.collectives`. This module also specifies which
+messages are concurrent, and counts no message for an empty shard. "hierarchical" exists only here, because plans do not
+know which ranks share a node:
 
     fold            ranks beyond the size of the smallest node send their buffer to one of their node's first ranks
     reduce-scatter  a ring within each node: rank i ends with shard i of the node's sum

@@ -4,8 +4,8 @@ Messages that start together take the maximum, over messages, of the route's del
 busiest link. This is exact if all share the same busiest link or none contend.
 
 A collective takes `fixed` seconds followed by one flow over all its links. The simulator and the analytical models use
-the same `RoutedCollective`. For channels (`geartrain.simulator.network.nccl_channels`) with n messages on the critical path, k
-segments, `busy` seconds on the busiest link and a send overhead o:
+the same `RoutedCollective`. For channels (`geartrain.simulator.network.nccl_channels`) with n messages on the critical
+path, k segments, `busy` seconds on the busiest link and a send overhead o:
 
     fixed = launch + path delays + (n - 1) busy / k + (k - 1) o      with a fill phase, for the best allowed k
     fixed = launch + path delays + max(0, k - n) o                   for a ring, plus the overhead of each step

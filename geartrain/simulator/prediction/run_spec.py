@@ -9,7 +9,7 @@ from typing import Protocol, cast, runtime_checkable
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
-from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs.terms import local_batch_sizes, set_node_speeds
@@ -27,6 +27,7 @@ from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions, PrecisionOptions
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Strategy, check_batch_size
 
 _placements: LRUCache[Placement] = LRUCache(8)

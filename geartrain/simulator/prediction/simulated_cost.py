@@ -18,8 +18,8 @@ from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy, check_supports_meta
 
 if TYPE_CHECKING:
-    from geartrain.simulator.capture.memory_tracker import AllocationTracker
     from geartrain.simulator.timing_only.task import TimingOnlyTask
+    from geartrain.training.analysis.allocations import AllocationTracker
     from geartrain.training.core.context import Context
     from geartrain.training.trace.rank_log import RunRecord
 
@@ -124,7 +124,7 @@ class _MetaTrainingProgram:
         self._steps = steps
 
     def __call__(self, ctx: Context) -> _StrategyMemory | None:
-        from geartrain.simulator.capture.memory_tracker import AllocationTracker
+        from geartrain.training.analysis.allocations import AllocationTracker
 
         if ctx.rank:
             self._train(ctx)

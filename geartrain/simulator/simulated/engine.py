@@ -22,7 +22,7 @@ from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.simulator.cluster.fault_schedule import FaultSchedule, MembershipChange
 from geartrain.simulator.cluster.fault_targets import resolve_fault_targets
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.simulator.cluster.placement import Placement, ServicePlacement
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.simulated.accelerator import (
@@ -73,6 +73,7 @@ from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.training.core.control_plane import REQUEST_LOG_NAME
 from geartrain.training.core.datagrams import DatagramEndpoint
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.requests import StepRequest, saves_on_preemption
 from geartrain.training.task.rng import including_generator_of
 from geartrain.training.trace.rank_log import RunRecord, Span, StepLogEntry

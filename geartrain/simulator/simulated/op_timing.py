@@ -26,12 +26,13 @@ from geartrain.simulator.cluster.fault_schedule import FaultOccurrence
 from geartrain.simulator.cluster.placement import DeviceSpeed
 from geartrain.simulator.compute.async_launch import HostAndDeviceClocks, KernelLaunch
 from geartrain.simulator.compute.host_work import HostResourcesPerRank
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
 from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler, SimThread, SimulationStopped
 from geartrain.simulator.simulated.op_cost_cache import OpLog, RepeatedOpCostCache
 from geartrain.training.core import compute_accounting
 from geartrain.training.core.compute_accounting import COLLECTIVE_LAUNCH, HOST_SYNC, OpCostSequence
+from geartrain.training.core.op_cost import OpCost
 
 
 class ComputeSpeedSampler:

@@ -21,8 +21,8 @@ from torch import Tensor, nn
 
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
-from geartrain.simulator.compute.models import OpCost
 from geartrain.training.core.compute_accounting import OpCostSequence, is_op_timing_paused, redirect_op_costs_to
+from geartrain.training.core.op_cost import OpCost
 
 GradState = tuple[bool, bool]
 """A parameter's `(requires_grad, has a gradient)` flags."""

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch_modes
-from geartrain.simulator.compute.models import OpCost
 from geartrain.simulator.costs.cross_replica import REPLICATE_AXES, workload_of_local_shards
 from geartrain.simulator.graph.builder import build_step_graph
 from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
@@ -41,6 +40,7 @@ from geartrain.training.core.compute_accounting import (
     add_simulated_op_times,
 )
 from geartrain.training.core.context import Context
+from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.sharded_replicas import replica_context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.task_worker import TaskWorker

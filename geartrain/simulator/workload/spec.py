@@ -12,6 +12,8 @@ from functools import cached_property
 from typing import Any
 
 from geartrain.common.option_strings import GivenOptions
+from geartrain.training.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
+from geartrain.training.core.op_cost import EmbeddingLookup
 
 LinearInBatchSize = tuple[float, float]
 """A linear function of the batch size b, as `(fixed, per_sample)`: `fixed + b * per_sample`."""
@@ -44,22 +46,6 @@ class ParameterSpec:
         for extent in self.shape:
             count *= extent
         return count
-
-
-@dataclass(frozen=True, slots=True)
-class EmbeddingLookup:
-    """The access pattern of a kernel that reads an embedding table.
-
-    Attributes:
-        rows, width: Number of embeddings and embedding dimension.
-        per_sample: Number of lookups per sample.
-        skew: Zipf exponent of the row popularity; 0 means uniform.
-    """
-
-    rows: int
-    width: int
-    per_sample: float
-    skew: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,83 +141,6 @@ class Layer:
     forward_held: PeakMemory = ()
     backward_held: PeakMemory = ()
     matmul_format: str | None = None
-
-
-@dataclass(frozen=True, kw_only=True)
-class Block:
-    """One or more consecutive modules: the unit of parameter sharding and pipeline partitioning.
-
-    Attributes:
-        modules: Submodule names, in order. A layer belongs to the block that contains its module.
-        shape: Output shape without the batch dimension. For the last block, that of the model's output.
-        dtype: PyTorch name of the output dtype.
-        element_size: Bytes per output element.
-        has_single_output: Whether one returned tensor is all that later blocks need from this and earlier blocks.
-            Otherwise `shape` counts the elements of everything they need.
-        tied_parameters: Names of parameters that other blocks also use, such as an embedding tied to the LM head.
-    """
-
-    modules: tuple[str, ...]
-    shape: tuple[int, ...]
-    dtype: str = "float32"
-    element_size: int = 4
-    has_single_output: bool = True
-    tied_parameters: tuple[str, ...] = ()
-
-    @property
-    def numel(self) -> int:
-        """The number of output elements per sample."""
-        count = 1
-        for extent in self.shape:
-            count *= extent
-        return count
-
-    def contains(self, name: str) -> bool:
-        """Return whether the layer or parameter with this qualified name belongs to the block."""
-        return any(name == module or name.startswith(f"{module}.") for module in self.modules)
-
-
-@dataclass(frozen=True, kw_only=True)
-class TensorParallelLinearPair:
-    """Column- and row-parallel linear layers that tensor parallelism shards together.
-
-    See `geartrain.training.analysis.tp_analysis`.
-
-    Attributes:
-        columns: Modules sharded along their output features.
-        rows: Modules that consume those outputs, sharded along their input features.
-        num_slices: Number of heads or features to shard. The TP degree must divide it.
-    """
-
-    columns: tuple[str, ...]
-    rows: tuple[str, ...]
-    num_slices: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class SequenceParallelBlock:
-    """A block that treats tokens independently outside its tensor-parallel layers, as sequence parallelism requires.
-
-    See `geartrain.simulator.capture.sp_analysis`.
-
-    Attributes:
-        module: Module name.
-        seq_len, hidden_size: Its input and output have shape `(batch, seq_len, hidden_size)`.
-        producer: Sequence-parallel block that produces its input, or "" if another module does.
-        needs_full_output: Whether modules that are not sequence-parallel also read its output.
-        parameters: Names of the parameters applied position-wise, such as norm weights.
-    """
-
-    module: str
-    seq_len: int
-    hidden_size: int
-    producer: str = ""
-    needs_full_output: bool = False
-    parameters: tuple[str, ...] = ()
-
-    def contains(self, name: str) -> bool:
-        """Return whether the layer or parameter with this qualified name belongs to the block."""
-        return name == self.module or name.startswith(f"{self.module}.")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from math import prod
 
-from geartrain.simulator.workload.spec import Block
+from geartrain.training.analysis.structure import Block
 from geartrain.training.layout import ParallelLayout
 
 Shape = Sequence[int]

@@ -80,7 +80,7 @@ def limit_microbatches(count: int, samples: Sequence[int], task: Task | None) ->
         return count
     from torch import nn
 
-    from geartrain.simulator.models.tracing.meta_device import build_meta_model
+    from geartrain.training.task.meta_model import build_meta_model
 
     needs_pairs = any(isinstance(module, nn.BatchNorm1d) for module in build_meta_model(task).modules())
     return pairs if needs_pairs else count

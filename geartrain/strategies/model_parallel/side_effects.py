@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.simulator.capture.memory_tracker import tensor_storages_in
+from geartrain.common.tensor_trees import tensor_storages_in
 from geartrain.training.analysis.block_tracer import ForwardTrace, trace_forward
 
 

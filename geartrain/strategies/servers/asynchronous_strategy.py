@@ -7,7 +7,6 @@ from abc import abstractmethod
 import torch
 
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
-from geartrain.simulator.cluster.placement import ServicePlacement
 from geartrain.strategies.servers.asynchronous import (
     AsyncServerConfig,
     AsyncServerService,
@@ -18,6 +17,7 @@ from geartrain.strategies.servers.asynchronous import (
 )
 from geartrain.training.core.context import Context
 from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count
 from geartrain.training.core.worker import Service, Worker

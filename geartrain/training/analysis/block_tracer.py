@@ -19,9 +19,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, UntypedStorage, nn
 
+from geartrain.common.tensor_trees import map_tensors, plain_tensors_in, tensor_storages_in, tensors_in
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.modules import intercept_module_calls, mutated_arguments
-from geartrain.simulator.capture.memory_tracker import map_tensors, plain_tensors_in, tensor_storages_in, tensors_in
 
 _INTERNAL = -1
 

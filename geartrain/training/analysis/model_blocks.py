@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.simulator.workload.spec import Block
 from geartrain.training.analysis.block_tracer import ForwardTrace, trace_forward
+from geartrain.training.analysis.structure import Block
 
 
 def block_names(model: nn.Module) -> tuple[str, ...]:

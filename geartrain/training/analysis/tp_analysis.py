@@ -22,11 +22,11 @@ import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from geartrain.common.tensor_trees import storage_key, tensors_in
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.simulator.capture.memory_tracker import storage_key, tensors_in
-from geartrain.simulator.capture.sp_analysis import SequenceParallelAnalysis
-from geartrain.simulator.workload.spec import SequenceParallelBlock, TensorParallelLinearPair
 from geartrain.training.analysis.model_blocks import block_names
+from geartrain.training.analysis.sp_analysis import SequenceParallelAnalysis
+from geartrain.training.analysis.structure import SequenceParallelBlock, TensorParallelLinearPair
 
 _SHARDABLE_OPS = frozenset(
     """
@@ -75,7 +75,7 @@ def analyze_tensor_parallelism(
 ) -> tuple[tuple[TensorParallelLinearPair, ...], tuple[SequenceParallelBlock, ...]]:
     """Find a model's column/row-parallel linear pairs, in execution order, and its sequence-parallel blocks.
 
-    See this module and `geartrain.simulator.capture.sp_analysis` for the rules.
+    See this module and `geartrain.training.analysis.sp_analysis` for the rules.
 
     Args:
         model: Model on the meta device.

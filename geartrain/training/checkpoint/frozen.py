@@ -23,9 +23,9 @@ from torch import Tensor, UntypedStorage, nn
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import MAX_SEED
+from geartrain.common.tensor_trees import tensor_storages_in
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.modules import mutated_arguments
-from geartrain.simulator.capture.memory_tracker import tensor_storages_in
 from geartrain.training.checkpoint.serialization import RebuiltTensor
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.local_shards import local_tensor

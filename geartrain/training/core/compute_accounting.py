@@ -8,10 +8,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from torch import Tensor, nn
 
 from geartrain.simulator.cluster.device import Device
-from geartrain.simulator.compute.models import ComputeModel, OpCost
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.training.core.op_cost import OpCost
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -226,3 +229,20 @@ def redirect_op_costs_to(account: OpTimeAccumulator | None) -> Iterator[None]:
         _thread_state.account, _thread_state.region_cache, _thread_state.paused = previous
         if undo is not None:
             undo()
+
+
+_Hook = TypeVar("_Hook", bound=Callable[..., Any])
+
+
+def repeatable_hook(hook: _Hook) -> _Hook:
+    """Declare that a gradient hook runs the same operators whenever the same backward pass repeats.
+
+    It may touch only its own rank's tensors and draw no random numbers, except in `call_outside_cached_costs`.
+    """
+    vars(hook)["is_repeatable"] = True
+    return hook
+
+
+def is_repeatable_hook(hook: Callable[..., Any]) -> bool:
+    """Return whether `hook` was declared with `repeatable_hook`."""
+    return getattr(hook, "is_repeatable", False) is True

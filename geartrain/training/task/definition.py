@@ -25,8 +25,8 @@ from geartrain.common.metric_names import is_lower_better
 from geartrain.common.progress import note_progress
 from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.torch_compat.rank_view import GroupView
-from geartrain.simulator.workload.spec import Block
 from geartrain.training.analysis.model_blocks import find_blocks_without_tracing
+from geartrain.training.analysis.structure import Block
 from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.client_batches import ClientBatches

@@ -15,8 +15,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.common.torch_compat.rank_view import GroupView, RankView
-from geartrain.simulator.capture.memory_tracker import tensors_in
 from geartrain.training.task.batch import Batch
 
 _LOSS_GROUP: ContextVar[dist.ProcessGroup | RankView | None] = ContextVar("loss_group", default=None)

@@ -14,7 +14,6 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
 from geartrain.simulator.costs.terms import local_batch_sizes, set_node_speeds, slowest_worker_compute
-from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.simulator.rank_memory import most_memory_constrained_rank
 from geartrain.simulator.workload.spec import Layer, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -28,6 +27,7 @@ from geartrain.training.core.sync_batch_norm import check_sync_batch_norm
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task, data_sources
 from geartrain.training.task.dry_run import has_batch_norm
+from geartrain.training.task.meta_model import build_meta_model
 from geartrain.tuning.auto import rule
 
 _NUM_SMALL_BUCKETS = 8

@@ -16,7 +16,6 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel, Roofline
 from geartrain.simulator.costs.cache import CostCache
 from geartrain.simulator.costs.terms import set_node_speeds
-from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.checkpoint.files import CheckpointMetadata
@@ -26,6 +25,7 @@ from geartrain.training.core.membership import Members
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.step_time import measure_step_times
 from geartrain.training.task.definition import Task
+from geartrain.training.task.meta_model import build_meta_model
 from geartrain.training.task_host import QuorumConfig
 from geartrain.tuning.auto.choice import AutoJob, Choice, choose, find_layout, with_batch_shares
 from geartrain.tuning.auto.hosts import Hosts, measure_hosts, untraced_workload, with_future_host, with_step_times

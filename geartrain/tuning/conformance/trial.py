@@ -25,10 +25,10 @@ from geartrain.run.arguments import resolve_cluster
 from geartrain.run.run import Run
 from geartrain.runtime.launch.child_processes import ChildProcess, stop_processes
 from geartrain.runtime.launch.landlock import restrict_writes
-from geartrain.simulator.models.tracing.meta_device import build_meta_model
 from geartrain.simulator.simulated.host_gpus import can_use_torch_after_fork, spawn_without_gpus
 from geartrain.strategies import parse
 from geartrain.training.task.definition import Task, has_clients
+from geartrain.training.task.meta_model import build_meta_model
 from geartrain.tuning.conformance.checks import BATCH_PER_WORKER, ConformanceSuite
 
 _STEPS = 3

@@ -14,7 +14,7 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from geartrain.simulator.workload.spec import Block
+from geartrain.training.analysis.structure import Block
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.clients import pooled_source
 from geartrain.training.task.definition import LossOutput, Task

@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
-from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.training.core.services import ServicePlacement
 
 SWITCH = (ServicePlacement("switch", "switch"),)
 

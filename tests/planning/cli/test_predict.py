@@ -15,9 +15,10 @@ from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.parser import parse_compute
 from geartrain.simulator.prediction.estimate import predict_one
 from geartrain.simulator.prediction.run_spec import RunSpec
-from geartrain.simulator.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
+from geartrain.simulator.workload.spec import Kernel, Layer, Workload
 from geartrain.simulator.workload.transforms import with_zipf_embedding_lookups
 from geartrain.strategies import parse
+from geartrain.training.core.op_cost import EmbeddingLookup
 from tests.cli.calls import assert_rejected, named_options, rejection
 
 DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")

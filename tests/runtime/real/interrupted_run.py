@@ -4,7 +4,7 @@ import sys
 
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
-from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.training.core.services import ServicePlacement
 from tests.runtime import programs
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.seeding import derive_seed
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
-from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.trace.rank_log import RunRecord
 from tests.runtime import programs
 

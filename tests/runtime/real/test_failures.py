@@ -13,7 +13,7 @@ from geartrain.common.errors import NonFiniteLossError, RankFailed
 from geartrain.runtime.launch.cleanup import ProcessIdentity
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
-from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.training.core.services import ServicePlacement
 from tests.raising import raises_with
 from tests.runtime import programs
 

@@ -7,9 +7,10 @@ from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.device_profile import DeviceProfile, HostOverheads, ProfiledCompute, load_profile
 from geartrain.simulator.compute.embedding_lookup import lookup_seconds
 from geartrain.simulator.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
-from geartrain.simulator.compute.models import KernelLaunch, OpCost, Roofline, step_times
+from geartrain.simulator.compute.models import KernelLaunch, Roofline, step_times
 from geartrain.simulator.compute.parser import parse_compute
-from geartrain.simulator.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
+from geartrain.simulator.workload.spec import Kernel, Layer, Workload
+from geartrain.training.core.op_cost import EmbeddingLookup, OpCost
 from tests.raising import raises_unknown_name
 
 DEVICE = Device(

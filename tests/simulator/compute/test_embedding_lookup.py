@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.simulator.compute.embedding_lookup import cache_hit_rate, lookup_seconds
-from geartrain.simulator.workload.spec import EmbeddingLookup
+from geartrain.training.core.op_cost import EmbeddingLookup
 
 
 def uniform_hit_rate(rows, lookups, room):

@@ -9,7 +9,6 @@ from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import (
     ConstantCompute,
     MeasuredCompute,
-    OpCost,
     Roofline,
     optimizer_step_op_cost,
     step_times,
@@ -17,6 +16,7 @@ from geartrain.simulator.compute.models import (
 from geartrain.simulator.compute.op_table import OpTimingEntry, TimingTable
 from geartrain.simulator.compute.parser import parse_compute
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
+from geartrain.training.core.op_cost import OpCost
 
 DEVICE = Device(
     name="by hand",

@@ -8,10 +8,10 @@ from benchmarks.accuracy.device_profiles import DEVICES, make
 from geartrain.simulator.cluster import find_provenance
 from geartrain.simulator.cluster.measurements import PROVENANCE_PREFIXES
 from geartrain.simulator.compute.device_profile import ProfiledCompute, list_profiles, load_profile
-from geartrain.simulator.compute.models import OpCost, step_times
+from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.compute.parser import parse_compute
 from geartrain.simulator.models.workloads import get_workload
-from geartrain.simulator.workload.spec import EmbeddingLookup
+from geartrain.training.core.op_cost import EmbeddingLookup, OpCost
 
 
 def test_profile_files_match_generator():

@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch.distributed.tensor import DTensor
 
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.capture.memory_tracker import tensors_in
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.tracer import task_workload

@@ -4,7 +4,7 @@ import pytest
 
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.prediction.estimate import predict_one
-from geartrain.simulator.workload.spec import EmbeddingLookup
+from geartrain.training.core.op_cost import EmbeddingLookup
 from tests.simulator.prediction.toy_setup import (
     fixed_cost,
     kernel,

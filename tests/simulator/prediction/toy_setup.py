@@ -10,8 +10,9 @@ from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.rank_memory import RankMemory
 from geartrain.simulator.step_cost import Cost, Traffic
-from geartrain.simulator.workload.spec import Block, Kernel, Layer, ParameterSpec, TrainingRecipe, Workload
+from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec, TrainingRecipe, Workload
 from geartrain.strategies import parse
+from geartrain.training.analysis.structure import Block
 from geartrain.training.core.strategy import Strategy
 
 MEBI = 2**20

@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 
 from geartrain.simulator.capture.op_cost import OpCostCache
 from geartrain.simulator.cluster.files import load_cluster
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, OpCost
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.graph.framework_overhead import with_eager_timing
 from geartrain.simulator.simulated import op_cost_cache
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -30,6 +30,7 @@ from geartrain.training.core.compute_accounting import (
     run_with_cached_costs,
 )
 from geartrain.training.core.context import Context
+from geartrain.training.core.op_cost import OpCost
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 

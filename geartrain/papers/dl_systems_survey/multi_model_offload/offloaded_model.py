@@ -18,8 +18,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
-from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
-from geartrain.simulator.compute.host_work import host_device_copy_cost
+from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import ModelWithLoss
 from geartrain.strategies.model_parallel.execution.model_analysis import (
     ModelAnalysis,
@@ -35,6 +34,7 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import (
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.compute_accounting import add_simulated_op_time, is_on_simulated_device, untimed
 from geartrain.training.core.context import Context
+from geartrain.training.core.op_cost import host_device_copy_cost
 from geartrain.training.layout import BlockPlan, ParallelLayout
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task

@@ -10,9 +10,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
-from geartrain.simulator.capture.memory_tracker import tensors_in
 from geartrain.strategies.model_parallel.execution.lazy_storage import ParameterReplacer, lazily_loaded_parameters
 from geartrain.strategies.model_parallel.execution.model_analysis import ModelAnalysis, build_meta_model
 from geartrain.strategies.model_parallel.execution.pipeline_evaluation import PipelineRanks

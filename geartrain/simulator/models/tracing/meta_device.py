@@ -13,12 +13,13 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.resource_limits import check_memory
+from geartrain.common.tensor_trees import map_tensors, storage_key, tensors_in
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, meta_flash_attention
 from geartrain.common.torch_compat.autocast import META_AUTOCAST_DEVICE
 from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.simulator.capture.constant_folding import ConstantFolder
-from geartrain.simulator.capture.memory_tracker import map_tensors, storage_key, tensors_in
 from geartrain.training.task.definition import Task
+from geartrain.training.task.meta_model import build_meta_model
 
 _MAX_CACHED_SHAPES = 20_000
 
@@ -36,27 +37,6 @@ def copy_to_meta(module: nn.Module, replacements: Mapping[nn.Module, nn.Module] 
     for b in module.buffers():
         memo[id(b)] = torch.empty_like(b, device="meta")
     return copy.deepcopy(module, memo)
-
-
-def build_meta_model(task: Task, seed: int = 0) -> nn.Module:
-    """Build a task's model on the meta device.
-
-    If its constructors read tensor values, it is built with real tensors and uses the memory they need.
-    """
-    try:
-        with torch.device("meta"), SkipInitMode():
-            return task.build_model(seed)
-    except Exception:  # an error unrelated to meta tensors is raised again
-        return task.build_model(seed)
-
-
-class SkipInitMode(TorchFunctionMode):
-    """Skips `nn.init` calls, which have no effect on meta tensors but can take seconds."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "__module__", None) == nn.init.__name__:
-            return args[0] if args else kwargs["tensor"]
-        return func(*args, **(kwargs or {}))
 
 
 class FusedDropoutMode(TorchFunctionMode):

@@ -9,9 +9,9 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.simulator.models.tracing.meta_device import MetaShapeCache
-from geartrain.simulator.workload.spec import Block
 from geartrain.training.analysis.block_tracer import trace_forward
 from geartrain.training.analysis.model_blocks import block_names, tied_parameter_names
+from geartrain.training.analysis.structure import Block
 from geartrain.training.task.definition import Task
 
 

@@ -20,16 +20,10 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import TaskError, UntraceableTaskError
+from geartrain.common.tensor_trees import storage_key, tensors_in
 from geartrain.common.usercode.stack_frames import as_user_error
 from geartrain.simulator.capture.kernel_fit import KernelCostFitter
-from geartrain.simulator.capture.memory_tracker import (
-    AllocationTracker,
-    StepMemoryTracker,
-    fit_live_bytes,
-    fit_step_memory,
-    storage_key,
-    tensors_in,
-)
+from geartrain.simulator.capture.memory_tracker import StepMemoryTracker, fit_live_bytes, fit_step_memory
 from geartrain.simulator.capture.op_cost import (
     ZERO_COST,
     ExecutedOp,
@@ -39,28 +33,22 @@ from geartrain.simulator.capture.op_cost import (
     has_cost_formula,
 )
 from geartrain.simulator.capture.trace_errors import explain_trace_errors
-from geartrain.simulator.compute.models import OpCost
-from geartrain.simulator.models.tracing.meta_device import MetaShapeCache, build_meta_model, check_models_fit_in_ram
+from geartrain.simulator.models.tracing.meta_device import MetaShapeCache, check_models_fit_in_ram
 from geartrain.simulator.models.tracing.meta_device import OptimizerFactory as OptimizerFactory
 from geartrain.simulator.models.tracing.meta_device import StepFn as StepFn
 from geartrain.simulator.models.tracing.meta_device import copy_to_meta as copy_to_meta
 from geartrain.simulator.models.tracing.sequential_blocks import sequential_blocks
-from geartrain.simulator.workload.spec import (
-    UNUSED_PARAMS_LAYER,
-    Block,
-    Layer,
-    ParameterSpec,
-    SequenceParallelBlock,
-    TensorParallelLinearPair,
-    TrainingRecipe,
-    Workload,
-)
+from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, TrainingRecipe, Workload
 from geartrain.simulator.workload.transforms import with_peak_envelopes
+from geartrain.training.analysis.allocations import AllocationTracker
 from geartrain.training.analysis.model_blocks import trace_blocks
+from geartrain.training.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
 from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism
+from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
+from geartrain.training.task.meta_model import build_meta_model
 from geartrain.training.task.rng import fork_rng
 
 _TRACE_BATCH_SIZES = (2, 4)  # not 1: a batch of one takes other paths in some operations
@@ -502,7 +490,7 @@ TPAnalysis = tuple[tuple[TensorParallelLinearPair, ...], tuple[SequenceParallelB
 def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> TPAnalysis:
     """Return a module's tensor-parallel layer pairs and sequence-parallel blocks, traced on a meta copy.
 
-    See `geartrain.training.analysis.tp_analysis` and `geartrain.simulator.capture.sp_analysis`.
+    See `geartrain.training.analysis.tp_analysis` and `geartrain.training.analysis.sp_analysis`.
     """
     meta_module = copy_to_meta(module)
     inputs = [meta_batch(example, _TRACE_BATCH_SIZES[0]) for example in example_inputs]

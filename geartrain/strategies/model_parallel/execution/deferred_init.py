@@ -20,10 +20,10 @@ import torch
 from torch import Tensor, UntypedStorage, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.tensor_trees import tensor_storages_in, tensors_in
 from geartrain.common.torch_compat.autograd_dispatch import without_dispatch_modes
 from geartrain.common.torch_compat.introspection import holds_no_data
 from geartrain.common.torch_compat.modules import has_gradient_hooks, mutated_arguments
-from geartrain.simulator.capture.memory_tracker import tensor_storages_in, tensors_in
 from geartrain.strategies.model_parallel.execution.lazy_storage import (
     MIN_PAGED_BYTES,
     EvictingStorageManager,

@@ -26,12 +26,12 @@ from torch.distributed import fsdp
 from torch.distributed.tensor import DTensor
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.torch_compat.modules import (
     is_view,
     reduce_missing_grads_as_zeros,
     run_fsdp_post_backward,
 )
-from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.strategies.model_parallel.execution.bucketed_reducer import BucketedGradReducer
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import (
     FSDPUnitAllGather,

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, UntypedStorage, nn
 from torch.overrides import TorchFunctionMode
 
+from geartrain.common.tensor_trees import tensor_storages_in
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
 from geartrain.common.torch_compat.modules import mutated_arguments
-from geartrain.simulator.capture.memory_tracker import tensor_storages_in
 
 WeightLoader = Callable[[], Tensor]
 """Returns the full value of a parameter on the CPU. The caller must not modify it."""

@@ -13,7 +13,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.capture.memory_tracker import map_tensors
+from geartrain.common.tensor_trees import map_tensors
 from geartrain.simulator.graph.pipeline_partition import balance_chunks
 from geartrain.strategies.model_parallel.execution.deferred_init import DeferredInitModel
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import TORCH_DTYPES, compute_dtypes

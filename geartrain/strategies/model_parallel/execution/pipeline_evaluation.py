@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.progress import note_progress
-from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
+from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.strategies.model_parallel.execution.lazy_storage import ParameterReplacer
 from geartrain.strategies.model_parallel.execution.pipeline_stages import StagePartition, make_placeholder_tensor
 from geartrain.training.analysis.block_tracer import ActivationRef, intercept_blocks

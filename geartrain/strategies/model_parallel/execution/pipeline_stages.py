@@ -23,8 +23,8 @@ from torch import Tensor, nn
 
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import StrategyError
+from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.torch_compat.modules import split_input_and_weight_backward
-from geartrain.simulator.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.strategies.model_parallel.layer_sharding.verification_model import copy_detached
 from geartrain.strategies.model_parallel.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.analysis.block_tracer import (

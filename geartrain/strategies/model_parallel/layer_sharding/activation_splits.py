@@ -19,7 +19,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.capture.memory_tracker import tensors_in
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import (
     Forward,

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.simulator.capture.memory_tracker import tensors_in
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import ModuleSplit, apply_splits, first_tensor_argument
 from geartrain.strategies.model_parallel.layer_sharding.thread_ranks import run_ranks_as_threads

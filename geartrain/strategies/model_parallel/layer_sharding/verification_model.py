@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.simulator.capture.memory_tracker import tensors_in
+from geartrain.common.tensor_trees import tensors_in
 from geartrain.strategies.model_parallel.side_effects import preserved_buffers
 
 _NUM_SHARED_WEIGHT_OFFSETS = 61

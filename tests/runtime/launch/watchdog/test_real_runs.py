@@ -17,7 +17,7 @@ from geartrain.common.progress import note_progress
 from geartrain.runtime.launch.watchdog import deadline
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
-from geartrain.simulator.cluster.placement import ServicePlacement
+from geartrain.training.core.services import ServicePlacement
 from geartrain.training.trace.rank_log import RunRecord
 from tests.raising import raises_with
 from tests.runtime import programs

@@ -20,8 +20,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from geartrain.simulator.capture.memory_tracker import storage_key, tensors_in
-from geartrain.simulator.workload.spec import SequenceParallelBlock, TensorParallelLinearPair
+from geartrain.common.tensor_trees import storage_key, tensors_in
+from geartrain.training.analysis.structure import SequenceParallelBlock, TensorParallelLinearPair
 
 _POSITIONWISE_OPS = frozenset(
     """
