@@ -164,3 +164,6 @@ def _read_lines(path: str | Path) -> list[str]:
         return Path(path).read_text(encoding="utf-8").splitlines()
     except OSError:
         return []
+
+
+MAX_LAYERS = 1000  # several times the deepest models; every layer is built

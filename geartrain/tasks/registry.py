@@ -1,4 +1,4 @@
-"""Built-in training tasks (model, data and loss), real or simulated on meta tensors. Register new ones in `TASKS`."""
+"""Built-in training tasks (model, data and loss). Register new ones in `TASKS`."""
 
 from __future__ import annotations
 
@@ -15,10 +15,6 @@ from geartrain.common.plugins import PluginRegistry
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.loader import import_user_file
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.common.usercode.trust_policy import check_code_trusted, treat_code_as_untrusted
-from geartrain.simulator.models.shipped_traces import preset_metadata
-from geartrain.simulator.models.workloads import HF_PREFIX, get_workload
-from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
 
@@ -54,8 +50,8 @@ def get_task(name: str) -> Task:
     """Create the task with the given name.
 
     Args:
-        name: A task name, possibly with options ("digits:hidden_size=1536"); a workload name (a meta-tensor model for
-            simulation); or "path/to/file.py:NAME" for a `Task` object, or a function or class that returns one.
+        name: A task name, possibly with options ("digits:hidden_size=1536"), or "path/to/file.py:NAME"
+            for a `Task` object, or a function or class that returns one.
 
     Raises:
         UnknownNameError: If the name is unknown.
@@ -64,8 +60,6 @@ def get_task(name: str) -> Task:
     task_name, _, options = name.partition(":")
     if task_name in TASKS:
         return TASKS[task_name](**_parse_task_options(task_name, options))
-    if name in preset_metadata():
-        return TimingOnlyTask(get_workload(name))
     path, separator, attribute = name.rpartition(":")
     if separator and path.endswith(".py"):
         return _load_user_task(Path(path), attribute)
@@ -75,29 +69,6 @@ def get_task(name: str) -> Task:
 def is_registered(task: Task) -> bool:
     """Return whether the class of `task` is the one that is registered under its name."""
     return TASKS.get(type(task).name) is type(task)
-
-
-def check_saved_task_is_trusted(name: str) -> None:
-    """Keep an untrusted file from triggering a model download through the task or workload that it names.
-
-    Raises:
-        ConfigurationError: If the task can download a model and the user has not opted in.
-    """
-    if _names_a_download(name):
-        check_code_trusted(f"the task {name!r} (it can download a model)")
-    if name.startswith(HF_PREFIX):
-        with treat_code_as_untrusted():
-            get_workload(name)
-
-
-def _names_a_download(name: str) -> bool:
-    """Return whether `name` gives a task an option whose field has the metadata "downloads"."""
-    task_name, _, text = name.partition(":")
-    task_class = TASKS.get(task_name.strip()) if text else None
-    if not is_dataclass(task_class):
-        return False
-    given = parse_key_values(text, name, TaskError)
-    return any(field.metadata.get("downloads") and field.name in given for field in fields(task_class))
 
 
 def _parse_task_options(name: str, text: str) -> dict[str, Any]:

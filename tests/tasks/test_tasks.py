@@ -5,7 +5,6 @@ import pickle
 import pytest
 
 from geartrain.common.errors import TaskError, UnknownNameError
-from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.tasks.debian_packages import PackagesText
 from geartrain.tasks.digits import Digits
 from geartrain.tasks.registry import TASKS, get_task
@@ -29,11 +28,6 @@ class Needy(Digits):
 def test_every_task_has_name_source_and_docstring(name):
     task = get_task(name)
     assert task.name == name and task.source and type(task).__doc__
-
-
-def test_workload_name_gives_workload_task():
-    task = get_task("resnet50")
-    assert isinstance(task, TimingOnlyTask) and task.name == "resnet50"
 
 
 def test_unknown_task_suggests_closest_name():

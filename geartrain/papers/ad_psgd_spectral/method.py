@@ -50,11 +50,11 @@ from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     PassiveAverager,
     SharedModel,
 )
-from geartrain.simulator.capture.meta_ops import copy_or_simulate_copy
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
+from geartrain.training.core.compute_accounting import copy_or_simulate_copy
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Requirements, Strategy

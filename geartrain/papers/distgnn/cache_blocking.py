@@ -19,8 +19,9 @@ import torch
 from torch import Tensor
 
 from geartrain.papers.shared.graph.message_passing import NeighborSum, SortedEdges
+from geartrain.simulator.capture.current_device import simulated_device
 from geartrain.simulator.capture.op_cost import dtype_key
-from geartrain.training.core.compute_accounting import add_simulated_op_time, simulated_device, untimed
+from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.op_cost import OpCost
 
 # These sizes are fixed, because the blocks decide the order of summation, which should not depend on the processor.

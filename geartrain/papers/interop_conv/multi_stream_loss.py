@@ -23,8 +23,9 @@ from geartrain.papers.interop_conv.kernel_scheduling import (
 )
 from geartrain.papers.interop_conv.operator_graph import OperatorGraph
 from geartrain.papers.interop_conv.step_capture import batch_shape_signature, record_training_step
+from geartrain.simulator.capture.current_device import simulated_device
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.compute_accounting import add_simulated_op_time, simulated_device, untimed
+from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.op_cost import OpCost
 from geartrain.training.strategy_api import Batch, Context, Task
 from geartrain.training.task.definition import LossOutput

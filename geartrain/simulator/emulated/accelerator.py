@@ -21,9 +21,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from torch import Tensor
+
 from geartrain.common.torch_compat import DispatchMode, FakeTensor
 from geartrain.common.torch_compat.data_attribute import count_foreach_write
 from geartrain.common.torch_compat.introspection import has_own_dispatch
+from geartrain.simulator.capture.copy_cost import add_copy_cost
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
 from geartrain.training.core import compute_accounting
@@ -94,6 +97,9 @@ class EmulatedAccelerator:
     def add_op_time(self, op_cost: OpCost) -> None:
         """Queue the estimated time of one operator on the device."""
         self._add_device_seconds(self._op_times.op_seconds(op_cost))
+
+    def add_copy_time(self, target: Tensor, source: Tensor) -> None:
+        add_copy_cost(self, target, source)
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
         """Queue the estimated time of a sequence of operators on the device."""

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.simulator.models.hf_config_file import block_hf_hub_requests, build_transformers_config
 from geartrain.simulator.models.hf_download import import_library
 from geartrain.simulator.models.hf_gpu_kernels import (
     unchunked_expert_sums,
@@ -19,6 +18,7 @@ from geartrain.simulator.models.hf_gpu_kernels import (
 )
 from geartrain.simulator.models.tracing.model_preset import ModelPreset, example_tokens, language_model_loss
 from geartrain.simulator.models.tracing.traceable_model import adamw
+from geartrain.tasks.hf_config_file import block_hf_hub_requests, build_transformers_config
 
 MAX_DEFAULT_SEQ_LEN = 8192
 """Cap on the default sequence length, since models are rarely trained at their full context length."""

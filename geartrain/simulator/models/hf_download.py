@@ -13,7 +13,7 @@ from typing import Any
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.common.usercode.trust_policy import check_download_trusted
 from geartrain.simulator.models.hf_builtin_configs import KNOWN_CONFIGS, find_builtin_hf_config, find_original
-from geartrain.simulator.models.hf_config_file import read_hf_config
+from geartrain.tasks.hf_config_file import read_hf_config
 
 logger = logging.getLogger(__name__)
 _originals: dict[str, str] = {}  # of copies that could not be downloaded, which are not tried again

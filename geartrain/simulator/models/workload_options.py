@@ -19,6 +19,7 @@ from typing import Any
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.option_strings import GivenOption, GivenOptions, parse_float, parse_int, parse_key_values
+from geartrain.common.resource_limits import MAX_LAYERS
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.workload.low_precision import BITS_BY_QUANTIZER, BITSANDBYTES_QUANTIZERS, MATMUL_FORMATS
 from geartrain.simulator.workload.spec import LoRASettings, WorkloadSpec
@@ -31,8 +32,6 @@ TIMM_PREFIX = "timm:"
 
 _SHORT_NAMES = {"query": "q", "key": "k", "value": "v", "out": "o", "lm_head": "head"}
 
-
-MAX_LAYERS = 1000  # several times the deepest models; every layer is built
 
 OPTIMIZERS = ("sgd", "momentum", "adamw", "adamw8bit")
 

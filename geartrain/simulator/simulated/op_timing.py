@@ -16,9 +16,12 @@ from itertools import chain
 from math import inf
 from typing import Any
 
+from torch import Tensor
+
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, FakeTensor, OpOverload
 from geartrain.common.torch_compat.data_attribute import count_foreach_write
 from geartrain.common.torch_compat.introspection import has_own_dispatch
+from geartrain.simulator.capture.copy_cost import add_copy_cost
 from geartrain.simulator.capture.forward_trace import ForwardOpTrace
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.simulator.cluster.device import Device
@@ -291,6 +294,9 @@ class OpTimingMode(DispatchMode):
             clocks.advance_by_kernel(launch, slowdown)
         thread.host_time = clocks.host
         thread.now = clocks.device
+
+    def add_copy_time(self, target: Tensor, source: Tensor) -> None:
+        add_copy_cost(self, target, source)
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
         """Advance the thread's clock by the time of a sequence of operators."""

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
+from geartrain.simulator.capture.copy_cost import add_copy_cost
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.training.core.compute_accounting import OpCostSequence, is_op_timing_paused, redirect_op_costs_to
 from geartrain.training.core.op_cost import OpCost
@@ -63,6 +64,9 @@ class BackwardCostRecorder(DispatchMode):
 
     def add_op_time(self, op_cost: OpCost) -> None:
         self._pending.append(op_cost)
+
+    def add_copy_time(self, target: Tensor, source: Tensor) -> None:
+        add_copy_cost(self, target, source)
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
         self._pending += op_costs.items

@@ -17,10 +17,10 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from geartrain.common.errors import TaskError
 from geartrain.common.input_files import read_text, record_input_file
-from geartrain.simulator.models.hf_config_file import load_transformers_config
 from geartrain.tasks.causal_lm.documents import Document, load_documents
 from geartrain.tasks.causal_lm.packing import IGNORE_INDEX, PackedSequences, pack, separates_documents
 from geartrain.tasks.downloads import no_progress_bars
+from geartrain.tasks.hf_config_file import load_transformers_config
 from geartrain.training.task.definition import Task
 
 _DEFAULT_SEQ_LEN = 1024

@@ -1,1 +1,1 @@
-"""Model definitions behind the workload presets."""
+"""Architectures of the built-in tasks and workloads."""

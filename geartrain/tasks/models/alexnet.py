@@ -13,8 +13,6 @@ from collections import OrderedDict
 
 from torch import nn
 
-from geartrain.simulator.models.tracing.model_preset import ModelPreset, classification_loss, example_image
-
 
 def alexnet(num_classes: int = 1000) -> nn.Sequential:
     """Build AlexNet for inputs of shape `(batch, 3, 224, 224)`, initialized from the global RNG."""
@@ -43,14 +41,3 @@ def _classifier(num_classes: int) -> nn.Sequential:
     first = (nn.Dropout(0.5), nn.Linear(256 * 6 * 6, 4096), nn.ReLU(inplace=True))
     second = (nn.Dropout(0.5), nn.Linear(4096, 4096), nn.ReLU(inplace=True))
     return nn.Sequential(*first, *second, nn.Linear(4096, num_classes))
-
-
-PRESETS = {
-    "alexnet": ModelPreset(
-        model=alexnet,
-        example_input=example_image(),
-        num_parameters=61_100_840,
-        source="Krizhevsky 2014, arXiv 1404.5997; one column, 224x224x3 images, 1,000 classes",
-        loss=classification_loss,
-    ),
-}

@@ -18,19 +18,10 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
-
-from geartrain.simulator.models.tracing.model_preset import EMBEDDING_SKEW_OPTION, ModelPreset
-
-_CRITEO_TABLE_ROWS = (
-    *(39_884_406, 39_043, 17_289, 7_420, 20_263, 3, 7_120, 1_543, 63, 38_532_951, 2_953_546, 403_346, 10),
-    *(2_208, 11_938, 155, 4, 976, 14, 39_979_771, 25_641_295, 39_664_984, 585_935, 12_972, 108, 36),
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,57 +81,3 @@ class DLRM(nn.Module):
         products = self.products(torch.stack([dense_embedding, *embeddings], dim=1))
         logit: Tensor = self.top(torch.cat([dense_embedding, products], dim=1))
         return logit
-
-
-def _click_loss(logits: Tensor) -> Tensor:
-    return F.binary_cross_entropy_with_logits(logits, torch.empty_like(logits))
-
-
-def _preset(size: DLRMSize, num_parameters: int, source: str) -> ModelPreset:
-    def model(lookups: int) -> DLRM:
-        return DLRM(replace(size, lookups=lookups))
-
-    def example(lookups: int, **_: Any) -> tuple[Tensor, Tensor]:
-        indices = torch.empty(1, len(size.rows_per_table), lookups, dtype=torch.long)
-        return torch.empty(1, size.bottom_mlp_sizes[0]), indices
-
-    return ModelPreset(
-        model=model,
-        example_input=example,
-        num_parameters=num_parameters,
-        source=source,
-        loss=_click_loss,
-        options={"lookups": size.lookups, EMBEDDING_SKEW_OPTION: 0.0},
-    )
-
-
-_DEFAULT_MODEL_SIZE = DLRMSize(
-    bottom_mlp_sizes=(512, 512, 64), rows_per_table=(1_000_000,) * 8, top_mlp_sizes=(1024, 1024, 1024, 1), lookups=100
-)
-_MLPERF_MODEL_SIZE = DLRMSize(
-    bottom_mlp_sizes=(13, 512, 256, 128),
-    rows_per_table=_CRITEO_TABLE_ROWS,
-    top_mlp_sizes=(1024, 1024, 512, 256, 1),
-    lookups=1,
-)
-_DDP_MODEL_SIZE = DLRMSize(
-    bottom_mlp_sizes=(128,) * 4, rows_per_table=(80_000,) * 8, top_mlp_sizes=(512, 512, 512, 256, 1), lookups=100
-)
-
-PRESETS = {
-    "dlrm": _preset(
-        _DEFAULT_MODEL_SIZE,
-        514_499_137,
-        "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 1,000,000 x 64, 100 lookups in each",
-    ),
-    "dlrm-ddp": _preset(
-        _DDP_MODEL_SIZE,
-        82_710_913,
-        "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 80,000 x 128, 100 lookups in each (chosen)",
-    ),
-    "dlrm-mlperf": _preset(
-        _MLPERF_MODEL_SIZE,
-        24_036_595_969,
-        "MLPerf Training, DLRM on Criteo's click logs; 26 tables of at most 40 million rows x 128",
-    ),
-}

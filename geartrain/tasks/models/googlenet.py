@@ -15,8 +15,6 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from geartrain.simulator.models.tracing.model_preset import ModelPreset, classification_loss, example_image
-
 _BranchChannels = tuple[int, int, int, int, int, int]
 
 # The rows of table 1: 1x1, 3x3 reduce, 3x3, 5x5 reduce, 5x5, pool projection. None: half the size.
@@ -80,14 +78,3 @@ def googlenet(num_classes: int = 1000) -> nn.Sequential:
     layers |= OrderedDict(mean=nn.AdaptiveAvgPool2d(1), flatten=nn.Flatten(), dropout=nn.Dropout(0.4))
     layers["fc"] = nn.Linear(channels, num_classes)
     return nn.Sequential(layers)
-
-
-PRESETS = {
-    "googlenet": ModelPreset(
-        model=googlenet,
-        example_input=example_image(),
-        num_parameters=6_998_552,
-        source="Szegedy et al. 2014, arXiv 1409.4842, table 1; no auxiliary heads, 224x224x3 images, 1,000 classes",
-        loss=classification_loss,
-    ),
-}

@@ -21,14 +21,11 @@ paper: all attention is dense, whereas the paper alternates dense and banded lay
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import asdict, dataclass, replace
-from typing import Any
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from geartrain.simulator.models.tracing.model_preset import ModelPreset, example_tokens, language_model_loss
-from geartrain.simulator.models.tracing.traceable_model import adamw
 from geartrain.tasks.models.attention import SelfAttention
 
 
@@ -114,39 +111,3 @@ def gpt2(size: GPT2Size) -> nn.Sequential:
                 std /= (2 * size.num_layers) ** 0.5  # each block adds two terms to the residual stream
             nn.init.normal_(parameter, std=std)
     return model
-
-
-def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> ModelPreset:
-    """Return a preset of GPT-3, which no library defines. Longer sequences extend the position embeddings."""
-    size = GPT2Size(hidden_size=hidden_size, num_layers=num_layers, num_heads=num_heads, seq_len=2048, dropout=0.0)
-    dimensions = asdict(size)
-    del dimensions["fused"]
-
-    def model(
-        seq_len: int = size.seq_len, n_positions: int = size.seq_len, attention: str = "fused", **dimensions: Any
-    ) -> nn.Sequential:
-        return gpt2(replace(size, seq_len=max(seq_len, n_positions), fused=attention == "fused", **dimensions))
-
-    return ModelPreset(
-        model=model,
-        example_input=example_tokens,
-        num_parameters=num_parameters,
-        source=(
-            f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({variant}); "
-            "dense attention, 2,048 tokens, tied head, AdamW"
-        ),
-        loss=language_model_loss,
-        optimizer=adamw,
-        options={**dimensions, "n_positions": size.seq_len, "attention": ("fused", "explicit")},
-        is_transformer=True,
-        repeat_blocks=True,
-    )
-
-
-PRESETS = {
-    "gpt3-1.3b": _gpt3_preset(
-        "XL, with 16 heads of size 128, since the paper's 24 do not match the hidden size", 2048, 24, 16, 1_315_723_264
-    ),
-    "gpt3-6.7b": _gpt3_preset("6.7B", 4096, 32, 32, 6_658_404_352),
-    "gpt3-175b": _gpt3_preset("175B", 12_288, 96, 96, 174_604_259_328),
-}

@@ -16,8 +16,6 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from geartrain.simulator.models.tracing.model_preset import ModelPreset, classification_loss, example_image
-
 _KernelSize = int | tuple[int, int]
 # (kernel, channels) for a convolution with "same" padding, (kernel, channels, stride) for an unpadded one, or a module.
 _BranchLayer = tuple[_KernelSize, int] | tuple[_KernelSize, int, int] | nn.Module
@@ -130,14 +128,3 @@ def inception_v3(num_classes: int = 1000) -> nn.Sequential:
             fc=nn.Linear(2048, num_classes),
         )
     )
-
-
-PRESETS = {
-    "inception-v3": ModelPreset(
-        model=inception_v3,
-        example_input=example_image(299),
-        num_parameters=23_834_568,
-        source="Szegedy et al. 2015, arXiv 1512.00567; no auxiliary head, 299x299x3 images, 1,000 classes",
-        loss=classification_loss,
-    ),
-}

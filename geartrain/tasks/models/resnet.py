@@ -13,11 +13,8 @@ Differs from the paper: it strides in the first 1x1 convolution of a block; most
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
 
 from torch import Tensor, nn
-
-from geartrain.simulator.models.tracing.model_preset import ModelPreset, classification_loss, example_image
 
 
 def _conv_bn(inputs: int, outputs: int, kernel: int, stride: int = 1) -> tuple[nn.Conv2d, nn.BatchNorm2d]:
@@ -108,20 +105,3 @@ def resnet50(num_classes: int = 1000) -> nn.Sequential:
 def resnet152(num_classes: int = 1000) -> nn.Sequential:
     """Build ResNet-152, with 50 bottleneck blocks. See `resnet18` for inputs and initialization."""
     return _resnet(Bottleneck, (3, 8, 36, 3), num_classes)
-
-
-def _preset(model: Callable[[], nn.Module], num_parameters: int) -> ModelPreset:
-    return ModelPreset(
-        model=model,
-        example_input=example_image(),
-        num_parameters=num_parameters,
-        source="He et al. 2015, arXiv 1512.03385; 224x224x3 images, 1,000 classes, stride in the 3x3 convolution",
-        loss=classification_loss,
-    )
-
-
-PRESETS = {
-    "resnet18": _preset(resnet18, 11_689_512),
-    "resnet50": _preset(resnet50, 25_557_032),
-    "resnet152": _preset(resnet152, 60_192_808),
-}

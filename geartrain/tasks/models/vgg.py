@@ -12,8 +12,6 @@ from collections import OrderedDict
 
 from torch import nn
 
-from geartrain.simulator.models.tracing.model_preset import ModelPreset, classification_loss, example_image
-
 _STAGE_DEPTHS_AND_CHANNELS = (
     (2, 64),
     (2, 128),
@@ -36,14 +34,3 @@ def vgg16(num_classes: int = 1000) -> nn.Sequential:
     second = (nn.Linear(4096, 4096), nn.ReLU(inplace=True), nn.Dropout(0.5))
     classifier = nn.Sequential(*first, *second, nn.Linear(4096, num_classes))
     return nn.Sequential(OrderedDict(features=nn.Sequential(*features), flatten=nn.Flatten(), classifier=classifier))
-
-
-PRESETS = {
-    "vgg16": ModelPreset(
-        model=vgg16,
-        example_input=example_image(),
-        num_parameters=138_357_544,
-        source="Simonyan, Zisserman 2014, arXiv 1409.1556, table 1 (D); 224x224x3 images, 1,000 classes",
-        loss=classification_loss,
-    ),
-}

@@ -27,10 +27,10 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.errors import RunError
-from geartrain.simulator.capture.meta_ops import copy_or_simulate_copy
 from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.compute_accounting import (
     call_outside_cached_costs,
+    copy_or_simulate_copy,
     is_op_timing_active,
     repeatable_hook,
     run_with_cached_costs,

@@ -10,10 +10,6 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from torch import Tensor, nn
-
-from geartrain.simulator.cluster.device import Device
-from geartrain.simulator.compute.models import ComputeModel
 from geartrain.training.core.op_cost import OpCost
 
 if TYPE_CHECKING:
@@ -42,6 +38,9 @@ class OpTimeAccumulator(Protocol):
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
         """Account for the FLOPs and bytes of several operators, in order."""
+
+    def add_copy_time(self, target: Tensor, source: Tensor) -> None:
+        """Account for `target.copy_(source)` without running it."""
 
 
 class RegionCostCache(Protocol):
@@ -85,9 +84,9 @@ def add_simulated_op_times(op_costs: OpCostSequence) -> None:
         _thread_state.account.add_op_times(op_costs)
 
 
-def simulated_device() -> tuple[Device, ComputeModel] | None:
-    """Return the calling rank's simulated device and compute model, or None if its operators take no virtual time."""
-    return getattr(_thread_state.account, "simulated_device", None)
+def op_time_accumulator() -> OpTimeAccumulator | None:
+    """Return the receiver of this thread's operator costs, or None outside a simulation."""
+    return _thread_state.account
 
 
 def is_on_simulated_device(tensor: Tensor) -> bool:
@@ -246,3 +245,12 @@ def repeatable_hook(hook: _Hook) -> _Hook:
 def is_repeatable_hook(hook: Callable[..., Any]) -> bool:
     """Return whether `hook` was declared with `repeatable_hook`."""
     return getattr(hook, "is_repeatable", False) is True
+
+
+def copy_or_simulate_copy(target: Tensor, source: Tensor) -> None:
+    """Run `target.copy_(source)`. For two meta tensors, only advance the simulated clock by the copy's time."""
+    if not (target.is_meta and source.is_meta):
+        target.copy_(source)
+        return
+    if _thread_state.account is not None and not _thread_state.paused:
+        _thread_state.account.add_copy_time(target, source)

@@ -23,9 +23,9 @@ from geartrain.common.input_files import validate_data
 from geartrain.common.options import Option
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
 from geartrain.common.storage import remove_empty_folders
-from geartrain.tasks.registry import check_saved_task_is_trusted
 from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.tuning.compare.output_folder import OP_TIMINGS_FILE, check_input_files, diff_configs
+from geartrain.tuning.compare.saved_task import check_saved_task_is_trusted
 from geartrain.tuning.search.candidate import Candidate, Curve
 
 SEARCH_FILE = "search.json"

@@ -8,12 +8,12 @@ from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.simulator.models.presets import PRESETS
 from geartrain.simulator.models.workload_options import resolve_model_options
 from geartrain.simulator.models.workloads import get_workload
+from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.tasks.models.alexnet import alexnet
 from geartrain.tasks.models.googlenet import googlenet
 from geartrain.tasks.models.inception import inception_v3
 from geartrain.tasks.models.resnet import resnet50
 from geartrain.tasks.models.vgg import vgg16
-from geartrain.tasks.registry import get_task
 
 # Multiply-adds of convolutions and linear layers on one 224x224 image (299x299 for Inception v3).
 IMAGE_MULTIPLY_ADDS = {
@@ -110,7 +110,7 @@ def assert_task_has_model_parameters(name):
     """Assert that the task of workload `name` has the real model's parameters, in order."""
     with torch.device("meta"):
         shapes = [(key, p.shape) for key, p in PRESETS[name].model(**defaults(name)).named_parameters()]
-    assert [(key, p.shape) for key, p in get_task(name).build_model(0).named_parameters()] == shapes
+    assert [(key, p.shape) for key, p in TimingOnlyTask(get_workload(name)).build_model(0).named_parameters()] == shapes
     assert get_workload(name) is get_workload(name)
 
 

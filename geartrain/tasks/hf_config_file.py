@@ -19,8 +19,7 @@ from typing_extensions import TypedDict
 
 from geartrain.common.errors import TaskError
 from geartrain.common.input_files import read_text, validate_data, validate_json
-from geartrain.common.resource_limits import MAX_INT_OPTION
-from geartrain.simulator.models.workload_options import MAX_LAYERS
+from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_LAYERS
 
 _FILE_LABEL_IN_ERRORS = "Hugging Face configuration"
 _CUSTOM_MODEL_HINT = "write a function that builds the model, and give path/file.py:function"
