@@ -26,7 +26,6 @@ from geartrain.training.task.definition import Task
 from geartrain.tuning.conformance.checks import ConformanceSuite
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, StepRunner, predicted_traffic, run, sent_per_step
-from tests.conformance.test_simulated_gpus import nccl_threads, simulate, unmatched_nccl_calls
 from tests.docs.pages import PAGES
 from tests.strategies import plain_combinations as plain
 
@@ -369,6 +368,8 @@ def test_combination_is_refused_or_equals_plain_pytorch_resumes_and_sends_its_co
 )
 def test_combinations_keep_the_order_of_nccl(count, tmp_path):
     """The simulated GPUs raise if collectives are launched in different orders. All draws share the ranks' start."""
+    from tests.conformance.test_simulated_gpus import nccl_threads, simulate, unmatched_nccl_calls
+
     drawn = []
 
     def collect(combination):

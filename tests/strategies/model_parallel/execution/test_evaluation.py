@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 import torch
-from geartrain.user_scripts.fake_cuda.backend import torch_c
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -75,7 +74,7 @@ def test_sharded_evaluation_equals_a_plain_one(strategy, workers, num_samples):
         if threading.current_thread() is not threading.main_thread():  # a simulated rank
             batches_by_thread[threading.get_ident()] += 1
             weights = [parameter for parameter in model.parameters() if parameter.dim() == 2]
-            with torch_c.DisableTorchFunction():  # asking for a storage would load it
+            with torch._C.DisableTorchFunction():  # asking for a storage would load it
                 loaded_weights.append(sum(weight.untyped_storage().nbytes() >= weight.nbytes for weight in weights))
 
     task = make_task(num_samples, observe)
