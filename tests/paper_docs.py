@@ -42,7 +42,7 @@ setting or the paper. "Our setting" marks models, clusters or baselines that we 
 
 For a claim about learning, each method's learning rate is tuned, and the record has three seeds unless it says
 otherwise. A claim about the time to a target gets equal time: a method that falls short trains again at its rate, with
-a schedule twice as long each time, until it has had its rival's time. `reproduce` repeats the first seed,
+a schedule twice as long each time, until it has had its baseline's time. `reproduce` repeats the first seed,
 and `--full` searches the rates again. With one seed, a time to an
 accuracy can change by a fifth or more, even between processors.
 

@@ -214,7 +214,7 @@ class Reproduction(Result):
                 charts |= speedup_charts(recorded_leaderboard(), method)
         if self.payoff:
             plot = self.payoff.plot
-            level = [(self.payoff.rivals[0][0], 1.0), (self.payoff.rivals[-1][0], 1.0)]
+            level = [(self.payoff.baselines[0][0], 1.0), (self.payoff.baselines[-1][0], 1.0)]
             today = LineSeries(name="today", points=level, color=GRAY_PALETTE_INDEX, dash=1, markers=False)
             charts[plot.title] = line_chart([*_line_series(plot, {}), today], plot.x, plot.y)
         if not charts:

@@ -286,7 +286,7 @@ class ADPSGDWorker(Worker):
         if self._averager is None or leaders is None:
             return (0,)
         # `find_survivors` is a barrier. A worker that is still training may need an average to finish its step, so
-        # averaging goes on until all have arrived, and only then is paused.
+        # averaging continues until all have arrived, and only then is paused.
         if self._strategy.steps_per_average is not None:
             self.pause()
             find_survivors(leaders, device)

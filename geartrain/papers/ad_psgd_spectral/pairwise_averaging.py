@@ -206,7 +206,7 @@ class ActiveAverager(PairwiseModelAverager):
     def _averaging_loop(self) -> None:
         remaining: float = 0
         while True:
-            # Exchanges go on until a command arrives. With none left to do, `get` blocks.
+            # Exchanges continue until a command arrives. With none left to do, `get` blocks.
             if remaining > 0 and self._partners and not self._commands.ready():
                 self._average_with_random_neighbor()
                 remaining -= 1

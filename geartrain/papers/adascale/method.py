@@ -237,8 +237,8 @@ class GainEstimator:
 
         `progress` counts the small-batch steps that the training so far is equivalent to.
         """
-        for group, rate in zip(optimizer.param_groups, self._unscaled_lrs, strict=True):
-            group["lr"] = rate
+        for group, lr in zip(optimizer.param_groups, self._unscaled_lrs, strict=True):
+            group["lr"] = lr
         self.progress += self.value
 
 
@@ -326,7 +326,7 @@ class _AdaScaleGainMeter:
 
 
 class AdaScaleHooks(GradientSyncHooks):
-    """Step hooks for AdaScale. They expose the learning-rate `gain`, and `progress` in small-batch steps."""
+    """Step hooks for AdaScale. They expose the learning-lr `gain`, and `progress` in small-batch steps."""
 
     def __init__(self, strategy: AdaScale, ctx: Context, loop: TrainingLoop) -> None:
         parameters = trainable_parameters(loop.model)

@@ -33,7 +33,7 @@ RECIPE = PaperRecipe(
         "Pipe-SGD": Method("pipe_sgd", one_worker_suffices=True, stops_at_target=True),
         "local SGD": Method("local_sgd:period=5", stops_at_target=True),
     },
-    target=0.85,  # S-SGD reaches 0.857 before its rate decays.
+    target=0.85,  # S-SGD reaches 0.857 before its learning rate decays.
     sources=Sources(baselines="the introduction", figures="the abstract"),
 )
 FULL_RECIPE = replace(

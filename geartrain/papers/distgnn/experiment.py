@@ -153,7 +153,7 @@ def run(lab: Lab) -> Findings:
         "bandwidth",
         measure=outcome.measure,
         sample_ratios=outcome.sample_ratios(fastest),
-        rivals=[timed["exact"]],
+        baselines=[timed["exact"]],
         factors=(0.01,),
     )
     return Findings(checks=checks, today=today, tables=outcome.tables(), plots=[outcome.plot()])

@@ -122,14 +122,14 @@ def _compare_with_usual_ways(lab: Lab, gpus: int, sharp_seconds: float, queue_se
         return step_time(replace(job, cluster=_slowed_machine(bandwidth)), SHARDED)
 
     sharp = Timed("SHARP", lambda job: sharp_seconds / (NUM_MODELS * STEPS))
-    rivals = [
+    baselines = [
         Timed("a job queue with offloading", lambda job: queue_seconds / (NUM_MODELS * STEPS)),
         Timed("FSDP, one model after another", fsdp_step_time),
     ]
     # The sweep reports the bandwidth of the real machine.
     cluster = changed_cluster("ts4", topology={"intra_node": {"bandwidth": f"{PCIE_BANDWIDTH:.0f} B/s"}})
     job = FullSizeJob(workload=stand_in, cluster=cluster, workers=gpus, batch=BATCH)
-    return find_payoff(lab, job, {"SHARP": sharp}, "bandwidth", measure="time to train all models", rivals=rivals)
+    return find_payoff(lab, job, {"SHARP": sharp}, "bandwidth", measure="time to train all models", baselines=baselines)
 
 
 def _memory_shares(lab: Lab) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Chooses the GPU count, the GPUs and the order of several training jobs so that the last one ends soonest.
+"""Chooses the GPU count, the GPUs and the order of several training jobs so that the last one ends earliest.
 
 A trial runs on all GPUs, or on n of them starting at a multiple of n, where n is a power of two. That keeps small
 trials within a node. Such ranges are nested or disjoint, so running the widest trials first leaves no gaps. An integer

@@ -120,7 +120,7 @@ class _PlanManyArguments(JobConfig):
 @accepts_ranks
 @takes_fields_of(_PlanManyArguments)
 def plan_many(trials: _PlanManyArguments) -> PlanManyResult:
-    """Choose each trial's parallel layout, GPUs and start so that all finish soonest, as Saturn does.
+    """Choose each trial's parallel layout, GPUs and start so that all finish earliest, as Saturn does.
 
     Each trial is predicted as if it ran alone, with the same batch size on any number of GPUs.
 

@@ -128,7 +128,7 @@ def train_many(config: TrainManyConfig) -> TrainManyResult:
     """
     _check_config(config)
     if config.lighthouse is not None:
-        raise ConfigurationError("the hosts of a {} train one model together; give one task", Option("lighthouse"))
+        raise ConfigurationError("the nodes of a {} train one model together; give one task", Option("lighthouse"))
     options = RunOptions.for_training(config)
     with join_launch(config.timeout, config.engine) as launch:
         workers = config.workers or default_num_workers(config.engine, config.device)

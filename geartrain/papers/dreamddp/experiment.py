@@ -34,7 +34,7 @@ RECIPE = PaperRecipe(
         "local SGD": Method(f"local_sgd:period={PERIOD}", stops_at_target=True),
         "ASC-WFBP": Method("mg_wfbp", one_worker_suffices=True),
     },
-    target=3.8,  # Exact training reaches 3.75 bits per byte before its rate decays.
+    target=3.8,  # Exact training reaches 3.75 bits per byte before its learning rate decays.
     sources=Sources(baselines="the authors' code", figures="the abstract; table 1 and figure 12, second-hand"),
 )
 FULL_RECIPE = replace(

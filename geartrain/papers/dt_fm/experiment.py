@@ -92,7 +92,7 @@ def run(lab: Lab) -> Findings:
                 ),
             ),
         ],
-        # The rivals have their GPUs sorted by region. Both sides send gradients in the default precision.
+        # The baselines have their GPUs sorted by region. Both sides send gradients in the default precision.
         tables=[
             ResultTable("Worldwide", ["system", "step [s]"], [[name, f"{time:.1f}"] for name, time in bars.items()]),
             ResultTable(

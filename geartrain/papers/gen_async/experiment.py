@@ -58,7 +58,7 @@ FEW_IMAGES = FewImages(lr=0.05, samples=512)
 LOCAL_BATCH = 32
 REDUCED = "async_sgd:lr_schedule=static"
 FIXED = "async_sgd:lr_schedule=constant"
-# W workers have a delay of W - 1 updates. The claims on the gap are about given rates, so those are not tuned.
+# W workers have a delay of W - 1 updates. The claims on the gap are about given learning rates, so those are not tuned.
 RECIPE = PaperRecipe(
     title="An MLP on Fashion-MNIST, 2,560 gradients",
     task=replace(FEW_IMAGES, samples=8192),

@@ -40,7 +40,7 @@ PUBLISHED_TIME = 1.99
 
 SCRIPTS = "the authors' scripts"
 SOURCES = Sources(split=SCRIPTS, optimizer=SCRIPTS, baselines=SCRIPTS, figures="the abstract")
-SERVER_SITE = 11  # the site whose slowest links, one in each direction, pass a model soonest
+SERVER_SITE = 11  # the site whose slowest links, one in each direction, pass a model fastest
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ def _recipe(title: str, task: ImageTask, epochs: int, target: float, sources: So
         methods={
             # The links decide the pairs, so the small model trains on them too.
             "GossipFL": Method("gossipfl", cluster="sites-14"),
-            "FedAvg": replace(fedavg, is_tuned=False),  # at the rate of the authors' scripts
+            "FedAvg": replace(fedavg, is_tuned=False),  # at the learning rate of the authors' scripts
             TUNED_FEDAVG: fedavg,
             OUR_FEDAVG: Method(f"local_sgd:period={EPOCH}"),
             "top 0.1 %": Method("top_k:density=0.001,bucket_size=none", stops_at_target=True),
@@ -113,11 +113,11 @@ def run(lab: Lab) -> Findings:
     step_traffic = {name: cost.traffic for name, cost in costs.items()}
     step_seconds = {name: cost.communication for name, cost in costs.items()}
 
-    def savings(step_costs: dict[str, float], rivals: list[str]) -> list[float]:
-        """Return the cost of the best rival until the target, over that of GossipFL."""
-        outcome.give_equal_time(lab, "GossipFL", *rivals, step_costs=step_costs)
+    def savings(step_costs: dict[str, float], baselines: list[str]) -> list[float]:
+        """Return the cost of the best baseline until the target, over that of GossipFL."""
+        outcome.give_equal_time(lab, "GossipFL", *baselines, step_costs=step_costs)
         totals = {name: [steps * cost for steps in outcome.steps(name)] for name, cost in step_costs.items()}
-        return speedups(min((totals[name] for name in rivals), key=fmean), totals["GossipFL"])
+        return speedups(min((totals[name] for name in baselines), key=fmean), totals["GossipFL"])
 
     less_traffic = savings(step_traffic, baselines)
     less_time = savings(step_seconds, baselines)

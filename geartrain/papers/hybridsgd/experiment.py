@@ -40,7 +40,7 @@ MINI_BATCH = 32  # of all replicas together
 PERIOD = 1024  # updates between two averagings, which is one epoch of the task
 TARGET_EPOCHS = 3
 MAX_EPOCHS = 20
-LR_SCALE = 32  # the task's own rate is for single samples
+LR_SCALE = 32  # the task's own learning rate is for single samples
 
 
 class _JudgedByLoss(SparseLinearTask):
@@ -170,7 +170,7 @@ def run(lab: Lab) -> Findings:
             measure=outcome.measure,
             sample_ratios=speedups(epochs[1], epochs[best]),
             # With one replica, any number of workers gives the iterates of exact SGD.
-            rivals=[Timed("s-step SGD", partial(step_time, 1))],
+            baselines=[Timed("s-step SGD", partial(step_time, 1))],
         ),
         tables=[*outcome.tables(), _test_prediction(lab, url, (1, best), in_node)],
         plots=[BarPlot("Time to the target loss", ChartAxis(title="time", quantity="time"), bars)],

@@ -49,7 +49,7 @@ class ShardedHeadWorker(ParallelWorker):
     """Trains a data-parallel backbone and a tensor-parallel classifier head, which runs on one sub-batch at a time.
 
     Args:
-        head_lr_scale: Learning rate multiplier for updates between sub-batches. None is 1 / their number.
+        head_lr_scale: Learning lr multiplier for updates between sub-batches. None is 1 / their number.
     """
 
     def __init__(self, ctx: Context, task: Task, layout: ParallelLayout, head_lr_scale: float | None) -> None:
@@ -171,14 +171,14 @@ class ShardedHeadWorker(ParallelWorker):
         optimizer.normalize_gradients(round_weight.item())
         optimizer.clip()
 
-        rates = [(group, group["lr"]) for group in optimizer.optimizer.param_groups]
-        for group, rate in rates:
-            group["lr"] = rate * lr_scale
+        learning_rates = [(group, group["lr"]) for group in optimizer.optimizer.param_groups]
+        for group, lr in learning_rates:
+            group["lr"] = lr * lr_scale
         optimizer.update()
         optimizer.zero_grad()
 
-        for group, rate in rates:
-            group["lr"] = rate
+        for group, lr in learning_rates:
+            group["lr"] = lr
         for parameter, gradient in deferred.items():
             parameter.grad = gradient
 

@@ -67,7 +67,8 @@ class SASG(AccumulationOptions, Strategy):
         delay: largest number of steps between two uploads of a worker, 1 or more; 10 in the paper. With 1 every step
             uploads.
         slack: how much a gradient may change without an upload, 0 or more; in the authors' code 0.5 for MNIST and 1 for
-            CIFAR-10. The threshold is proportional to the learning rate, so small rates such as Adam's need more.
+            CIFAR-10. The threshold is proportional to the learning rate, so small learning rates such as Adam's need
+            more.
 
     Costs, per worker and step, for M bytes of gradients: it sends one byte, and k (element + 4) more if it uploads, and
     receives M. A second forward and backward pass, unless `delay` forces the upload. A worker stores the weights of its

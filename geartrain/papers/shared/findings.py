@@ -58,17 +58,17 @@ class PaperSetting:
 
 @dataclass(frozen=True, kw_only=True)
 class Payoff:
-    """Where a method pays, along the quantity on the x axis of `plot`. Its values are in SI units.
+    """Where a method is faster, along the quantity on the x axis of `plot`. Its values are in SI units.
 
     Attributes:
         setting: The value in the experiment's own setting.
-        rivals: The fastest rival at each tried value, in rising order.
+        baselines: The fastest baseline at each tried value, in rising order.
         faster: The ranges in which the method is faster. They end at break-even points, or with the sweep.
     """
 
     method: str
     setting: float
-    rivals: Sequence[tuple[float, str]]
+    baselines: Sequence[tuple[float, str]]
     faster: Sequence[tuple[float, float]]
     plot: LinePlot
 
@@ -84,9 +84,9 @@ class Payoff:
         parts = []
         for low, high in self.faster:
             limits = []
-            if low > self.rivals[0][0]:
+            if low > self.baselines[0][0]:
                 limits.append(f"above {self.format_value(low)}")
-            if high < self.rivals[-1][0]:
+            if high < self.baselines[-1][0]:
                 limits.append(f"below {self.format_value(high)}")
             parts.append(" and ".join(limits) or "throughout")
         return ", and ".join(parts) or "nowhere"
@@ -94,7 +94,7 @@ class Payoff:
     @property
     def summary(self) -> str:
         """A sentence on the break-even points."""
-        span = f"{self.format_value(self.rivals[0][0])} to {self.format_value(self.rivals[-1][0])}"
+        span = f"{self.format_value(self.baselines[0][0])} to {self.format_value(self.baselines[-1][0])}"
         verdict = f"is faster {self.ranges_text}" if self.faster else "gains nowhere"
         return (
             f"With a {self.plot.x.title} of {span} (here {self.format_value(self.setting)}), {self.method} {verdict}."

@@ -138,7 +138,7 @@ def run_values(run: RunResult) -> dict[str, float]:
 
 
 def task_values(task: Task, steps: int) -> dict[str, float]:
-    """Return what a task's first steps hardly show: its model, its optimizer's options and its rates over `steps`."""
+    """Return what a task's first steps hardly show: its model, its optimizer's options and its learning rates over `steps`."""
     model = task.build_model(0)
     values = {
         "parameters": float(sum(parameter.numel() for parameter in model.parameters())),
@@ -157,12 +157,12 @@ def task_values(task: Task, steps: int) -> dict[str, float]:
     if scheduler is None or isinstance(scheduler, ReduceLROnPlateau):
         return values
     optimizer.step()  # It has no gradients, but the scheduler warns if it steps first.
-    rates = []
+    learning_rates = []
     for _ in range(steps):
-        rates.append(sum(float(rate) for rate in scheduler.get_last_lr()))
+        learning_rates.append(sum(float(lr) for lr in scheduler.get_last_lr()))
         scheduler.step()
-    values["mean learning rate"] = fmean(rates)
-    values["mean learning rate in the first half"] = fmean(rates[: math.ceil(steps / 2)])
+    values["mean learning rate"] = fmean(learning_rates)
+    values["mean learning rate in the first half"] = fmean(learning_rates[: math.ceil(steps / 2)])
     return values
 
 

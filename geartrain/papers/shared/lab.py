@@ -293,8 +293,9 @@ class Lab:
     def train_tuned(self, name: str, job: TrainingJob, strategy: str, target: float | None = None) -> TrainedRuns:
         """Train at the best learning rate, and note it as `lr_scales[name]`. All methods get this same search.
 
-        The first seed halves or doubles the task's rate until the best has been compared with both its neighbors. The
-        steps to `target` decide, and then the final metric. A rate at which any seed diverges is ruled out.
+        The first seed halves or doubles the task's learning rate until the best has been compared with both its
+        neighbors. The steps to `target` decide, and then the final metric. A learning rate at which any seed diverges
+        is ruled out.
 
         Raises:
             RunError: If the results still improve at the end of the search.
@@ -304,14 +305,16 @@ class Lab:
         first_seed = self.seeds[:1]
         trials = {1.0: self.train_seeds(name, job, strategy, 1.0, first_seed)}
         while True:
-            # In a tie, as when all have diverged, the lowest rate wins.
+            # In a tie, as when all have diverged, the lowest learning rate wins.
             scale = min(sorted(trials), key=lambda scale: _cost(trials[scale], target))
             best = trials[scale]
             untried = [neighbor for neighbor in (scale * 2, scale / 2) if neighbor not in trials]
             if untried and len(trials) < _MAX_LR_SCALES:
                 trials[untried[0]] = self.train_seeds(name, job, strategy, untried[0], first_seed)
             elif untried and not best.runs[0].diverged:
-                raise RunError(f"{name} still improves at {scale:g} times the learning rate; change the recipe's rate")
+                raise RunError(
+                    f"{name} still improves at {scale:g} times the learning rate; change the recipe's learning rate"
+                )
             elif len(best.runs) < len(self.seeds):
                 others = self.train_seeds(name, job, strategy, scale, self.seeds[1:])
                 trials[scale] = TrainedRuns([*best.runs, *others.runs])

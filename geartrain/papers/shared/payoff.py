@@ -30,19 +30,19 @@ def find_payoff(
     *,
     measure: str = "step time",
     sample_ratios: Measurement = 1.0,
-    rivals: Sequence[Timeable] = ("ddp",),
+    baselines: Sequence[Timeable] = ("ddp",),
     factors: Sequence[float] = (),
 ) -> TodayComparison:
-    """Compare a method with the fastest of `rivals`, while one property of the cluster changes. Both sides are tuned.
+    """Compare a method with the fastest of `baselines`, while one property of the cluster changes. Both sides are tuned.
 
     Args:
         job: The paper's setting.
         methods: By label. All are drawn, and the first is judged. Options that they name are not tuned.
         quantity: What the method is for.
         measure: What is compared, such as "time to 87 % accuracy".
-        sample_ratios: For each seed, the samples that the rivals need over those that the methods need.
+        sample_ratios: For each seed, the samples that the baselines need over those that the methods need.
             They are taken to hold for the whole sweep.
-        rivals: What people run for such a job.
+        baselines: What people run for such a job.
         factors: The multiples of the job's own value, if not those of `QUANTITIES`.
     """
     swept = QUANTITIES[quantity]
@@ -55,9 +55,9 @@ def find_payoff(
 
     @cache
     def fastest(label: str | None, factor: float) -> tuple[float, str]:
-        """Return the step time and the configuration of the method `label`, or for None those of the best rival."""
+        """Return the step time and the configuration of the method `label`, or for None those of the best baseline."""
         changed = replace(job, cluster=swept.scale(placement, factor)[0])
-        tuned = [tune(changed, method) for method in (rivals if label is None else [methods[label]])]
+        tuned = [tune(changed, method) for method in (baselines if label is None else [methods[label]])]
         return min((step_time(changed, method), str(method)) for method in tuned)
 
     def speedups(factor: float, label: str = ours) -> list[float]:
@@ -65,7 +65,7 @@ def find_payoff(
         return [per_sample * ratio for ratio in np.atleast_1d(sample_ratios).tolist()]
 
     drawn = sorted([*factors, *(math.sqrt(low * high) for low, high in pairwise(factors))])
-    with lab.stage(f"comparing {ours} with its rivals across {quantity}"):
+    with lab.stage(f"comparing {ours} with its baselines across {quantity}"):
         lines = {label: [(value_at(factor), fmean(speedups(factor, label))) for factor in drawn] for label in methods}
         ranges = winning_ranges(speedups, drawn)
 
@@ -73,7 +73,7 @@ def find_payoff(
     payoff = Payoff(
         method=ours,
         setting=value_at(1.0),
-        rivals=[(value_at(factor), fastest(None, factor)[1]) for factor in factors],
+        baselines=[(value_at(factor), fastest(None, factor)[1]) for factor in factors],
         faster=[(value_at(low), value_at(high)) for low, high in ranges],
         plot=LinePlot(title, swept.axis, ChartAxis(title="predicted speedup"), lines),
     )

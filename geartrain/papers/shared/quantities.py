@@ -1,4 +1,4 @@
-"""The properties of a cluster that decide whether a method pays, and how to change each."""
+"""The properties of a cluster that decide whether a method is faster, and how to change each."""
 
 from __future__ import annotations
 

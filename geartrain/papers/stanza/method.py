@@ -146,7 +146,7 @@ class Stanza(UnevenPipelineStrategy):
         note = f"{resolved.dense_workers} dense worker(s) hold the layers from {resolved.split_points} on"
         if batch >= placement.num_workers and cost.step_time:
             speedup = DDP().cost(workload, placement, batch, compute_model).step_time / cost.step_time
-            verdict = "pays off" if speedup > 1 else "does not pay off"
+            verdict = "is faster" if speedup > 1 else "is no faster"
             note += f"; this {verdict}: {speedup:.2f} times the speed of default ddp"
         return replace(cost, notes=(note,))
 

@@ -110,13 +110,13 @@ def run(lab: Lab) -> Findings:
 def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> TodayComparison:
     """Compare the method `name` with s-step SGD, which has the iterates of sequential SGD, and with that itself."""
     recipe = outcome.recipe
-    task = recipe.task.with_lr_scale(outcome.runs[name].lr_scale)  # the default period depends on the rate
+    task = recipe.task.with_lr_scale(outcome.runs[name].lr_scale)  # the default period depends on the learning rate
     job = FullSizeJob(workload=None, cluster=MACHINE, workers=recipe.workers, batch=recipe.batch)
     ours = timed_by_training(lab, task, recipe.methods[name].strategy, steps=2)
     s_step = timed_by_training(lab, recipe.task, "hybridsgd:replicas=1", steps=2)
     few = min(recipe.batch, 512)  # they suffice to time s-step SGD, which is slow to simulate
-    rivals = [
+    baselines = [
         Timed("s-step SGD", lambda job: s_step.step_time(replace(job, batch=few)) * job.batch / few),
         Timed("sequential SGD on one of them", lambda job: outcome.step_times["sequential"]),
     ]
-    return find_payoff(lab, job, {"SymSGD": ours}, "bandwidth", measure=f"time for {recipe.title}", rivals=rivals)
+    return find_payoff(lab, job, {"SymSGD": ours}, "bandwidth", measure=f"time for {recipe.title}", baselines=baselines)

@@ -22,7 +22,7 @@ from geartrain.papers.shared.leaderboard.jobs import (
 )
 from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
 from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score, TunedBatch
-from geartrain.papers.shared.leaderboard.trials import Setting, Trials
+from geartrain.papers.shared.leaderboard.trials import Setting, TrialRunner
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
 from geartrain.strategies import parse
@@ -152,8 +152,8 @@ def test_a_rate_at_which_one_seed_misses_is_halved_once(highest_stable, scale, r
         is_unstable = seed == SEEDS[-1] and setting.lr_scale > highest_stable
         return [SimpleNamespace(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
 
-    monkeypatch.setattr(Trials, "train", train)
-    found = Trials(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64, 4), DIGITS.networks)
+    monkeypatch.setattr(TrialRunner, "train", train)
+    found = TrialRunner(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64, 4), DIGITS.networks)
     assert (found[slow].setting.lr_scale, found[slow].reaches_target) == (scale, reaches)
     assert found[fast].setting.lr_scale == 4
 
@@ -164,8 +164,8 @@ def test_no_seed_trains_on_a_network_after_one_has_missed(monkeypatch):
     def train(self, method, setting, networks, seed, max_steps):
         return [SimpleNamespace(time_to_target=None if (seed, each) == (SEEDS[1], slow) else seed) for each in networks]
 
-    monkeypatch.setattr(Trials, "train", train)
-    found = Trials(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64), DIGITS.networks)
+    monkeypatch.setattr(TrialRunner, "train", train)
+    found = TrialRunner(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64), DIGITS.networks)
     assert [result.time_to_target for result in found[slow].results] == [SEEDS[0], None]
     assert [result.time_to_target for result in found[fast].results] == list(SEEDS)
 
@@ -178,9 +178,9 @@ def test_the_second_best_setting_is_scored_where_the_best_misses(smallest_stable
         is_unstable = seed == SEEDS[-1] and setting.batch < smallest_stable
         return [SimpleNamespace(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
 
-    monkeypatch.setattr(Trials, "train", train)
+    monkeypatch.setattr(TrialRunner, "train", train)
     tuner = SimpleNamespace(best_settings=lambda network: [Setting("ddp", size) for size in (32, 64, 128)])
-    found = _confirm_best_settings(Trials(DIGITS, None, NullProgress()), tuner, DDP)
+    found = _confirm_best_settings(TrialRunner(DIGITS, None, NullProgress()), tuner, DDP)
     assert (found[slow].setting.batch, found[slow].reaches_target) == (batch, reaches)
     assert found[fast].setting.batch == 32
 
@@ -296,7 +296,7 @@ def test_a_figure_labels_the_networks_that_a_method_skipped_if_it_can_run_the_jo
 
 @pytest.mark.slow
 def test_tuning_comes_near_the_best_of_all_settings(runs):
-    trials = Trials(DIGITS, runs, NullProgress())
+    trials = TrialRunner(DIGITS, runs, NullProgress())
     batches = SharedTraining(trials).tuned
     method = RankedMethod.of("local_sgd:period=1|2|4")
     tuner = Tuner(trials, batches, method)
@@ -305,8 +305,8 @@ def test_tuning_comes_near_the_best_of_all_settings(runs):
     times = {}
     for variant in method.variants():
         for batch in batches:
-            for rate in (0.5, 1.0, 2.0):
-                point = replace(tuner.trials[0].point, variant=variant, batch=batch, rate=rate)
+            for lr_factor in (0.5, 1.0, 2.0):
+                point = replace(tuner.trials[0].point, variant=variant, batch=batch, lr_factor=lr_factor)
                 (result,) = trials.train(method, tuner.setting(point), [network], 0, DIGITS.max_steps)
                 times[point] = result.time_to_target or math.inf
     assert times.get(tuner.leader(network).point, 0) <= 1.2 * min(times.values())

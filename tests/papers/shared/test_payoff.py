@@ -56,7 +56,7 @@ def test_break_even_bandwidth_agrees_with_the_closed_form_and_with_simulation():
 def test_break_even_latency_of_a_ring():
     ring = "ddp:exchange=ring"
     slower = Timed("20 ms slower", lambda job: step_time(JOB, ring) + 0.02)
-    ((point, _),) = find_payoff(LAB, JOB, {"fixed": slower}, "latency", rivals=[ring]).payoff.faster
+    ((point, _),) = find_payoff(LAB, JOB, {"fixed": slower}, "latency", baselines=[ring]).payoff.faster
     assert point == pytest.approx(LINK.latency + 0.02 / 2, rel=0.02)  # two hops
 
 

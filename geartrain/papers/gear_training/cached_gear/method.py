@@ -179,7 +179,7 @@ class CachedGearWorker(Worker):
 
     The first ranks train the head, and the others the encoder. Each call of the encoder in a head worker's forward pass
     is a round in which all workers take part: they share the ids, and the encoder workers send the encodings that the
-    cache lacks. Rounds go on until every head worker has its loss, so head workers may call the encoder a different
+    cache lacks. Rounds continue until every head worker has its loss, so head workers may call the encoder a different
     number of times. All messages are collectives, which NCCL can carry.
 
     Every worker builds the whole model, but the part that it does not train is out of date. `send_weights` completes

@@ -43,7 +43,7 @@ def when_to_use(board: Leaderboard, method: RankedMethod) -> str:
         sentences = [_describe_usual(board, usual)]
     elif gains:
         best = _best_case(board, gains)
-        sentences = [_describe_gain(board, best), _describe_rivals(board, best), _describe_cost(board, best)]
+        sentences = [_describe_gain(board, best), _describe_baselines(board, best), _describe_cost(board, best)]
         sentences.append(_describe_extent(gains, cells))
     else:
         sentences = [f"{name} gains nowhere over what people run today. {_describe_losses(cells)}"]
@@ -65,10 +65,10 @@ def _best_case(board: Leaderboard, gains: Sequence[Cell]) -> Cell:
 
     The largest of all is often on a network so slow that something else gains far more.
     """
-    unbeaten = [cell for cell in gains if not _faster_rivals(board, cell)]
+    unbeaten = [cell for cell in gains if not _faster_baselines(board, cell)]
     if unbeaten:
         return max(unbeaten, key=lambda cell: cell.speedup)
-    return min(gains, key=lambda cell: cell.score.mean / _faster_rivals(board, cell)[0].score.mean)
+    return min(gains, key=lambda cell: cell.score.mean / _faster_baselines(board, cell)[0].score.mean)
 
 
 def _describe_gain(board: Leaderboard, cell: Cell) -> str:
@@ -78,7 +78,7 @@ def _describe_gain(board: Leaderboard, cell: Cell) -> str:
     else:
         result = f"it reaches the target {times}"
     setting = f"{cell.job.phrase} {cell.network.phrase}, where {result}"
-    if _faster_rivals(board, cell):
+    if _faster_baselines(board, cell):
         return f"`{cell.method.name}` is never the fastest where it gains. It comes closest with {setting}."
     return f"Use `{cell.method.name}` for a job like {setting}."
 
@@ -99,16 +99,16 @@ def _describe_extent(gains: Sequence[Cell], cells: Sequence[Cell]) -> str:
     return f"{text}."
 
 
-def _faster_rivals(board: Leaderboard, cell: Cell) -> list[Cell]:
+def _faster_baselines(board: Leaderboard, cell: Cell) -> list[Cell]:
     return [other for other in board.ranking(cell.job, cell.network) if outcome(other.score, cell.score) == "faster"]
 
 
-def _describe_rivals(board: Leaderboard, cell: Cell) -> str:
+def _describe_baselines(board: Leaderboard, cell: Cell) -> str:
     ties = []
     for other in board.ranking(cell.job, cell.network):
         if other.method != cell.method and outcome(other.score, cell.score) == "ties":
             ties.append(_name(other.method))
-    faster = _faster_rivals(board, cell)
+    faster = _faster_baselines(board, cell)
     if len(ties) > _MAX_NAMES + 1:
         ties[_MAX_NAMES:] = [f"{len(ties) - _MAX_NAMES} others"]
     scope = _describe_scope(board, cell)
@@ -122,7 +122,7 @@ def _describe_rivals(board: Leaderboard, cell: Cell) -> str:
 
 
 def _describe_scope(board: Leaderboard, cell: Cell) -> str:
-    """Return the opening of a sentence about rivals, which says whether all methods took part."""
+    """Return the opening of a sentence about baselines, which says whether all methods took part."""
     job = cell.job
     if isinstance(job, PredictedJob) or cell.network in job.exact_only_networks:
         return "Among the exact methods"
@@ -158,9 +158,9 @@ def _describe_losses(cells: Sequence[Cell]) -> str:
 def _describe_local_sgd(board: Leaderboard, cells: Sequence[Cell]) -> str:
     outcomes = []
     for cell in cells:
-        rival = board.score(LOCAL_SGD, cell.job, cell.network)
-        if rival is not None and cell.score.seconds:
-            outcomes.append(outcome(cell.score, rival))
+        baseline = board.score(LOCAL_SGD, cell.job, cell.network)
+        if baseline is not None and cell.score.seconds:
+            outcomes.append(outcome(cell.score, baseline))
     if not outcomes:
         return ""
     wins = outcomes.count("faster")
@@ -170,7 +170,7 @@ def _describe_local_sgd(board: Leaderboard, cells: Sequence[Cell]) -> str:
 
 def _describe_usual(board: Leaderboard, cells: Sequence[Cell]) -> str:
     jobs = _join(list(dict.fromkeys(cell.job.phrase for cell in cells)), "and")
-    unbeaten = [cell for cell in cells if not _faster_rivals(board, cell)]
+    unbeaten = [cell for cell in cells if not _faster_baselines(board, cell)]
     return (
         f"`{cells[0].method.name}` is what people run today for {jobs}. "
         f"Nothing that we ran is clearly faster in {len(unbeaten)} of those {len(cells)} settings."

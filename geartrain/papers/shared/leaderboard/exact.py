@@ -11,7 +11,7 @@ from geartrain.papers.shared.lab import FullSizeJob
 from geartrain.papers.shared.leaderboard.jobs import TUNING_SEED, NamedNetwork, PredictedJob
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.record import Score, TunedBatch
-from geartrain.papers.shared.leaderboard.trials import Setting, Trials, best_quality, describe, make_run
+from geartrain.papers.shared.leaderboard.trials import Setting, TrialRunner, best_quality, describe, make_run
 from geartrain.papers.shared.tuning import tune
 from geartrain.run.arguments import resolve_cluster
 from geartrain.simulator.prediction.estimate import predict_one
@@ -33,7 +33,7 @@ class SharedTraining:
         RunError: If the task's own batch size misses the target.
     """
 
-    def __init__(self, trials: Trials) -> None:
+    def __init__(self, trials: TrialRunner) -> None:
         self._trials = trials
         self._network = trials.job.networks[0]
         self.log: list[str] = []
@@ -56,7 +56,7 @@ class SharedTraining:
             self.tuned[batch] = found
 
     def _tune(self, batch: int, best_scale: float) -> TunedBatch | None:
-        """Double or halve the rate until both neighbors of the best have lost. Return None if it misses the target."""
+        """Double or halve the learning rate until both neighbors of the best have lost. Return None if it misses the target."""
         results = {best_scale: self._train(batch, best_scale, self._trials.job.max_steps)}
         while len(results) < _MAX_RATES:
             untried = [scale for scale in (2 * best_scale, best_scale / 2) if scale not in results]
@@ -83,7 +83,7 @@ def _rank(result: RunResult) -> tuple[float, float]:
 
 
 def score_trained(
-    trials: Trials, batches: Mapping[int, TunedBatch], method: RankedMethod, network: NamedNetwork
+    trials: TrialRunner, batches: Mapping[int, TunedBatch], method: RankedMethod, network: NamedNetwork
 ) -> Score:
     """Return the time to the target at the method's best batch size, for which predictions choose its options.
 

@@ -19,7 +19,7 @@ from geartrain.papers.shared.leaderboard.record import Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import (
     ConfirmedSetting,
     Setting,
-    Trials,
+    TrialRunner,
     best_quality,
     describe,
     make_run,
@@ -42,16 +42,16 @@ class TuningPoint:
     """A place in the space that is tuned.
 
     Attributes:
-        rate: The learning rate, as a multiple of the one that is best for exact training with this batch size.
+        lr_factor: The learning rate, as a multiple of the one that is best for exact training with this batch size.
     """
 
     variant: Variant
     batch: int
-    rate: float = 1.0
+    lr_factor: float = 1.0
 
 
 @dataclass(frozen=True)
-class TuningTrial:
+class Trial:
     """A point, and its training on one network."""
 
     point: TuningPoint
@@ -66,19 +66,19 @@ class Tuner:
     also counts on the other networks, with the step times that are predicted there.
 
     Args:
-        batches: The rates and steps of exact training, from which the tuning starts.
+        batches: The learning rates and steps of exact training, from which the tuning starts.
 
     Attributes:
         trials: In the order in which they ran.
         refusals: Why the strategy has refused points. These cost nothing.
     """
 
-    def __init__(self, trials: Trials, batches: Mapping[int, TunedBatch], method: RankedMethod) -> None:
+    def __init__(self, trials: TrialRunner, batches: Mapping[int, TunedBatch], method: RankedMethod) -> None:
         self._runner = trials
         self._batches = batches
         self._method = method
         self._predictors = {network: self._calibrated_predictor(network) for network in trials.job.networks}
-        self.trials: list[TuningTrial] = []
+        self.trials: list[Trial] = []
         self.refusals: dict[tuple[TuningPoint, NamedNetwork], str] = {}
 
     def tune(self) -> None:
@@ -93,10 +93,10 @@ class Tuner:
 
     def setting(self, point: TuningPoint) -> Setting:
         """Return what to train for a point."""
-        lr_scale = point.rate * self._batches[point.batch].lr_scale
+        lr_scale = point.lr_factor * self._batches[point.batch].lr_scale
         return Setting(self._method.strategy(point.variant), point.batch, lr_scale)
 
-    def leader(self, network: NamedNetwork) -> TuningTrial | None:
+    def leader(self, network: NamedNetwork) -> Trial | None:
         """Return the trial with the shortest time to the target on this network, or None if none has reached it."""
         return next(iter(self._ranking(network)), None)
 
@@ -104,7 +104,7 @@ class Tuner:
         """Return the settings that have reached the target on this network, the fastest first."""
         return list(dict.fromkeys(self.setting(trial.point) for trial in self._ranking(network)))
 
-    def _ranking(self, network: NamedNetwork) -> list[TuningTrial]:
+    def _ranking(self, network: NamedNetwork) -> list[Trial]:
         reached = [trial for trial in self.trials if math.isfinite(self._seconds(trial, network))]
         return sorted(reached, key=lambda trial: self._seconds(trial, network))
 
@@ -116,13 +116,13 @@ class Tuner:
         except ConfigurationError as error:
             self.refusals[point, network] = str(error).splitlines()[0]
             return False
-        self.trials.append(TuningTrial(point, network, result))
+        self.trials.append(Trial(point, network, result))
         return True
 
     def _step_limit(self, point: TuningPoint, network: NamedNetwork) -> int:
         limit = min(self._runner.job.max_steps, MAX_STEPS_FACTOR * self._batches[point.batch].steps)
         leader = self.leader(network)
-        if leader is not None and replace(point, rate=leader.point.rate) == leader.point:
+        if leader is not None and replace(point, lr_factor=leader.point.lr_factor) == leader.point:
             limit = min(limit, leader.result.steps_to_target or limit)
         elif leader is not None and self._can_predict(point):
             limit = min(limit, self._seconds(leader, network) / self._step_time(point, network))
@@ -156,28 +156,28 @@ class Tuner:
         points = [point for point in ratios if math.isfinite(ratios[point]) and self._can_finish(point, leader)]
         return sorted(points, key=ratios.__getitem__)
 
-    def _predicted_ratios(self, leader: TuningTrial, network: NamedNetwork) -> dict[TuningPoint, float]:
+    def _predicted_ratios(self, leader: Trial, network: NamedNetwork) -> dict[TuningPoint, float]:
         """Return the points to try, each with its expected time as a share of the leader's."""
         ratios = dict.fromkeys(_other_rates(leader.point), _HOPE)
         feasible = [point for point in self._predicted_points(network) if self._can_finish(point, leader)]
-        favorites = [replace(point, rate=leader.point.rate) for point in feasible[:1]]
+        favorites = [replace(point, lr_factor=leader.point.lr_factor) for point in feasible[:1]]
         for point in [*self._neighbors(leader.point), *favorites]:
             ratios[point] = _HOPE
             if self._can_predict(point):
                 ratios[point] = self._expected_seconds(point, network) / self._expected_seconds(leader.point, network)
         return ratios
 
-    def _can_finish(self, point: TuningPoint, leader: TuningTrial) -> bool:
+    def _can_finish(self, point: TuningPoint, leader: Trial) -> bool:
         """Return whether a point should reach the target within the job's steps, judging by those of the leader."""
         growth = self._expected_steps(point) / self._expected_steps(leader.point)
         return growth * (leader.result.steps_to_target or 0) <= self._runner.job.max_steps
 
-    def _guessed_ratios(self, leader: TuningTrial) -> dict[TuningPoint, float]:
+    def _guessed_ratios(self, leader: Trial) -> dict[TuningPoint, float]:
         """Return the same for a leader without a formula.
 
-        Each network has only a few trials of its own. If all of them began with the rate, none would reach the batch
-        size or the options. So a rate that has failed on another network comes last, and the next harsher value of an
-        option is expected to halve the time in which the worker does not compute.
+        Each network has only a few trials of its own. If all of them began with the learning rate, none would reach the
+        batch size or the options. So a learning rate that has failed on another network comes last, and the next
+        harsher value of an option is expected to halve the time in which the worker does not compute.
         """
         failed = {trial.point for trial in self.trials if trial.result.steps_to_target is None}
         ratios = {}
@@ -200,7 +200,7 @@ class Tuner:
             ratios[replace(leader.point, batch=batch)] = tuned.steps * step_time / (leader_steps * result.step_time)
         return ratios
 
-    def _seconds_per_sample(self, leader: TuningTrial) -> float:
+    def _seconds_per_sample(self, leader: Trial) -> float:
         """Return what a further sample adds to the leader's step.
 
         That is its compute, until a trial with another batch size shows better. A pipeline also sends each sample.
@@ -220,10 +220,10 @@ class Tuner:
         starts = self._predicted_points(network) or self._unpredicted_points()
         if not self.trials:
             return starts
-        # In a tie, as when all have diverged, the lowest rate leads.
-        best = max(self.trials, key=lambda trial: (best_quality(trial.result), -trial.point.rate))
+        # In a tie, as when all have diverged, the lowest learning rate leads.
+        best = max(self.trials, key=lambda trial: (best_quality(trial.result), -trial.point.lr_factor))
         if best.result.diverged:
-            return [*points, replace(best.point, rate=best.point.rate / 4)]
+            return [*points, replace(best.point, lr_factor=best.point.lr_factor / 4)]
         # A harsh value may miss at every rate. Without this, the budget could end before a mild one has trained.
         job = self._runner.job
         is_last_round = len(self.trials) >= job.num_trials - len(job.networks)
@@ -238,7 +238,7 @@ class Tuner:
         return [*points, *starts]
 
     def _predicted_points(self, network: NamedNetwork) -> list[TuningPoint]:
-        """Return all points with the rate of exact training that can be predicted, the most promising first."""
+        """Return all points with the learning rate of exact training that can be predicted, the most promising first."""
         expected = {}
         for variant in self._method.variants():
             for batch in self._batches:
@@ -265,7 +265,7 @@ class Tuner:
 
     # --- times --------------------------------------------------------------------------------------------------------
 
-    def _seconds(self, trial: TuningTrial, network: NamedNetwork) -> float:
+    def _seconds(self, trial: Trial, network: NamedNetwork) -> float:
         """Return a trial's time to the target on a network, or infinity if that is not known."""
         if trial.result.time_to_target is None or trial.result.steps_to_target is None:
             return math.inf
@@ -312,7 +312,7 @@ class Tuner:
 
 
 def score_inexact(
-    trials: Trials, batches: Mapping[int, TunedBatch], method: RankedMethod
+    trials: TrialRunner, batches: Mapping[int, TunedBatch], method: RankedMethod
 ) -> tuple[dict[str, Score], list[str]]:
     """Return the method's score on each network, and a line for each trial of its tuning."""
     job = trials.job
@@ -340,7 +340,9 @@ def score_inexact(
     return scores, [describe(trial.result) for trial in tuner.trials]
 
 
-def _confirm_best_settings(trials: Trials, tuner: Tuner, method: RankedMethod) -> dict[NamedNetwork, ConfirmedSetting]:
+def _confirm_best_settings(
+    trials: TrialRunner, tuner: Tuner, method: RankedMethod
+) -> dict[NamedNetwork, ConfirmedSetting]:
     """Train each network's fastest setting on `SEEDS`, and the next one if a seed misses the target.
 
     The fastest often has a small batch, and ends just within the job's steps. Its miss is not that of the method.
@@ -361,7 +363,7 @@ def _confirm_best_settings(trials: Trials, tuner: Tuner, method: RankedMethod) -
 
 
 def _other_rates(point: TuningPoint) -> list[TuningPoint]:
-    return [replace(point, rate=factor * point.rate) for factor in (2, 0.5)]
+    return [replace(point, lr_factor=factor * point.lr_factor) for factor in (2, 0.5)]
 
 
 def _samples(result: RunResult) -> float:

@@ -1,4 +1,4 @@
-"""`Trials`, which trains and times the settings of one job, as `compare` would."""
+"""`TrialRunner`, which trains and times the settings of one job, as `compare` would."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def make_run(job: TrainedJob, method: RankedMethod, setting: Setting, network: N
     )
 
 
-class Trials:
+class TrialRunner:
     """Runs one job on simulated clusters.
 
     Args:
@@ -94,7 +94,8 @@ class Trials:
     ) -> dict[NamedNetwork, ConfirmedSetting]:
         """Train a tuned setting on `SEEDS`. Raises as `train` does.
 
-        One seed's best rate is often at the edge of stability. Where a seed misses the target, half of it is tried.
+        One seed's best learning rate is often at the edge of stability. Where a seed misses the target, half of it is
+        tried.
         """
         found = self._train_seeds(method, setting, networks)
         missed = [network for network in networks if not found[network].reaches_target]

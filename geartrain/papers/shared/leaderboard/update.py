@@ -23,7 +23,7 @@ from geartrain.papers.shared.leaderboard.record import (
     load_record,
     record_path,
 )
-from geartrain.papers.shared.leaderboard.trials import Trials, job_fingerprint, method_fingerprint
+from geartrain.papers.shared.leaderboard.trials import TrialRunner, job_fingerprint, method_fingerprint
 from geartrain.simulator.prediction.estimate import predict_one
 from geartrain.strategies import parse
 
@@ -52,7 +52,7 @@ def run_job(method: RankedMethod, job: Job, folder: Path, progress: ProgressRepo
 def _train_job(method: RankedMethod, job: TrainedJob, folder: Path, progress: ProgressReporter) -> JobRecord:
     recorded_batches = _recorded_batches(job)
     job = _job_of(method, job)
-    trials = Trials(job, folder, progress)
+    trials = TrialRunner(job, folder, progress)
     log: list[str] = []
     if method == DDP or not recorded_batches:
         training = SharedTraining(trials)

@@ -207,17 +207,17 @@ class SparseLinearTask(Task):
         if loss not in LINEAR_LOSSES:
             raise UnknownNameError("loss", loss, LINEAR_LOSSES)
         problem = SparseLinearProblem(train_data, loss, fit_intercept, shuffle)
-        rate = problem.default_lr if lr is None else lr
-        if not (rate > 0 and 0 <= rate * l2 < 1):
-            raise TaskError(f"invalid lr={rate:g} and l2={l2:g}; expected lr > 0 and 0 <= l2 < 1 / lr")
+        learning_rate = problem.default_lr if lr is None else lr
+        if not (learning_rate > 0 and 0 <= learning_rate * l2 < 1):
+            raise TaskError(f"invalid lr={learning_rate:g} and l2={l2:g}; expected lr > 0 and 0 <= l2 < 1 / lr")
         eval_source = None if eval_data is None else _validated_eval_source(eval_data, problem)
         vars(self).update(problem=problem, _eval_source=eval_source)  # subclasses may be frozen
-        vars(self)["batch_per_worker"] = _default_batch_per_worker(rate * l2)
+        vars(self)["batch_per_worker"] = _default_batch_per_worker(learning_rate * l2)
         super().__init__(
             model=lambda: SparseLinearModel(problem.num_features, problem.num_outputs, fit_intercept, problem.classes),
             train_data=problem.source.load,
             loss=self._mean_loss,
-            optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=rate, weight_decay=l2),
+            optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=learning_rate, weight_decay=l2),
             lr_scheduler=lr_scheduler,
             name=name,
         )

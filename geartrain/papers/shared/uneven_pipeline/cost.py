@@ -278,7 +278,7 @@ class WorkloadStageCostModel:
         return AllReduceCost(seconds, max(0.0, end) + last_seconds, sent)
 
     def _backward_time_after_gradients(self, blocks: range, ranks: Ranks) -> dict[str, float]:
-        """Return, by parameter name, for how long the slowest replica's backward pass goes on after its gradient."""
+        """Return, by parameter name, for how long the slowest replica's backward pass continues after its gradient."""
         samples = self.max_samples_per_replica(ranks)
         candidates = []
         for rank in self.representative_ranks(ranks):
