@@ -6,8 +6,8 @@ from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.plan_job import framework_layouts
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
-from geartrain.simulator.graph.framework_profiles import EAGER
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.training.core.framework import EAGER
 from geartrain.training.core.strategy import Strategy
 
 _NUM_MESHES = 2

@@ -15,9 +15,9 @@ from geartrain.common.resource_limits import check_int_range
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike, TaskLike, WorkloadLike
 from geartrain.simulator.compute.models import ComputeModel
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
 from geartrain.simulator.models.workload_options import parse_workload_spec
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
+from geartrain.training.core.framework import FrameworkSpec
 
 if TYPE_CHECKING:
     from geartrain.training.task.definition import Task

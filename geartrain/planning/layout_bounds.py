@@ -9,6 +9,7 @@ from functools import cached_property
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.types import TIGHT_FIT_PENALTY, PlanRequest
 from geartrain.simulator.graph.bounds import BlockBounds, StepBounds, step_bounds
+from geartrain.simulator.graph.framework_profiles import framework_for_layout
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, has_tp_pairs_across_blocks, partition_workload
 from geartrain.simulator.prediction.analytical import step_overheads
 from geartrain.simulator.rank_memory import MemoryByRank, MemoryVerdict, most_memory_constrained_rank, rank_memory
@@ -129,7 +130,7 @@ class LayoutBounds:
 
     def _partition(self, strategy: Parallel) -> PartitionedModel:
         layout = strategy.layout(self._spec.ranks)
-        return partition_workload(self._spec.workload, layout, strategy.framework_for_layout)
+        return partition_workload(self._spec.workload, layout, framework_for_layout(strategy))
 
     def _memory_by_rank(self, nbytes: int) -> MemoryByRank:
         # The margins for activations are left out, since the true peak may be at a time when there are fewer.

@@ -32,9 +32,9 @@ from geartrain.run.arguments import ClusterLike
 from geartrain.run.run import Run
 from geartrain.simulator.cluster import Cluster, Placement, typical_cluster
 from geartrain.simulator.cluster.gpu_prices import PricesLike
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 

@@ -13,12 +13,11 @@ from geartrain.planning.job_length import JobLength
 from geartrain.planning.types import Plan
 from geartrain.simulator.cluster.gpu_prices import SECONDS_PER_HOUR, GpuPrice, PriceList
 from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.costs.cross_replica import REPLICATE_AXES
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.prediction.error_range import ErrorRange
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.layout import ParallelLayout, exclude_axes
+from geartrain.training.layout import REPLICATE_AXES, ParallelLayout, exclude_axes
 
 _DEFAULT_TOKENS = 1e9
 _DEFAULT_SAMPLES = 1e6

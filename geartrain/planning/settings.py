@@ -9,13 +9,14 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.run import arguments
 from geartrain.simulator.cluster import Cluster
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec, load_framework
+from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
 from geartrain.simulator.models.workloads import HF_PREFIX
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import replace_options
 

@@ -8,12 +8,13 @@ from dataclasses import dataclass, field, replace
 from geartrain.planning.settings import with_fused_loss
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkProfile, FrameworkSpec, load_framework
+from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.batch_split import candidate_batch_sizes
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.optimizer_scope import optimizer_needs_unsharded_tensors
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.kind import TaskKind

@@ -18,12 +18,13 @@ from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.compute.op_table import TimingTable
 from geartrain.simulator.compute.parser import parse_compute
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec, load_framework, parse_framework
+from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.models.shipped_traces import preset_metadata
 from geartrain.simulator.models.workload_options import WorkloadOptions
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.strategies import STRATEGY_REGISTRY, parse, parse_list
+from geartrain.training.core.framework import FrameworkSpec, parse_framework
 from geartrain.training.core.strategy import Strategy
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, Roofline
 from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.simulator.graph.framework_overhead import with_framework_timing
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkProfile, load_framework
+from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
@@ -33,6 +33,7 @@ from geartrain.training.checkpoint.frozen import check_same_base, find_rebuilt_p
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.checkpoint.serialization import read_state
+from geartrain.training.core.framework import EAGER
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
 from geartrain.training.results.run_result import RunCommand, RunSetup

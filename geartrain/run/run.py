@@ -18,11 +18,11 @@ from geartrain.run.arguments import MEASURED_COMPUTE_MODEL, ClusterLike, Strateg
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME as LOCAL_CLUSTER_NAME
 from geartrain.simulator.compute.models import ComputeModel
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.simulator.workload.transforms import with_tf32_convolutions
 from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy import Strategy, check_task_kind
 from geartrain.tuning.layout_search.base import LayoutSearch
 

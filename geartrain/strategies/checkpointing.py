@@ -35,25 +35,19 @@ class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
     def _create_worker(
         self, ctx: Context, task: Task, attach: Callable[[Context, TrainingLoop], StepHooks]
     ) -> TaskWorker:
-        from geartrain.strategies.model_parallel.checkpointing_worker import (
-            CheckpointingWorker,
-            checkpointed_timing_task,
-        )
+        from geartrain.training.activation_checkpointing.worker import CheckpointingWorker
         from geartrain.training.strategy_api import TaskWorker
 
         if self.activation_checkpoint == "none":
             return TaskWorker(ctx, task, attach, num_microbatches=self.num_microbatches)
-        if not ctx.uses_meta_tensors:
-            return CheckpointingWorker(ctx, task, attach, self.num_microbatches, self.activation_checkpoint)
-        timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
-        return TaskWorker(ctx, timing_task, attach, num_microbatches=self.num_microbatches)
+        return CheckpointingWorker(ctx, task, attach, self.num_microbatches, self.activation_checkpoint)
 
     @contextmanager
     def prepare_user_model(self, model: nn.Module) -> Iterator[Strategy]:
         if self.activation_checkpoint == "none":
             yield self
             return
-        from geartrain.strategies.model_parallel.execution.activation_checkpointing import checkpointed_user_model
+        from geartrain.training.activation_checkpointing.recomputation import checkpointed_user_model
 
         with checkpointed_user_model(model, self.activation_checkpoint):
             yield replace(self, activation_checkpoint="none")

@@ -22,6 +22,10 @@ ActivationCheckpoint = Literal["none", "selective", "full"]
 PipelineScheduleName = Literal["gpipe", "1f1b", "interleaved", "zero_bubble"]
 ActivationExchange = Literal["gather", "broadcast", "interleave"]
 FloatDtype = Literal["fp32", "bf16", "fp16"]
+CollectiveKind = Literal["all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "reduce"]
+
+REPLICATE_AXES = ("dp_replicate",)
+"""The mesh axes across which a `replicate=` strategy synchronizes."""
 
 _AXIS_FIELDS = ("param_shard", "grad_shard", "optim_shard", "tensor", "context", "expert")
 

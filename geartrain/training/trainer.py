@@ -301,7 +301,7 @@ class Trainer:
         if self.quorum is not None:
             ctx.join_quorum(self.quorum.lighthouse, self.quorum.timeout, self.quorum.seed)
         with collect_optimizers() as optimizers:
-            participant = worker or self.strategy.bind(ctx, self.task)
+            participant = worker or ctx.bind(self.strategy, self.task)
         check_eval_mode(self.strategy, participant, optimizers)
         plateau = None
         if self.plateau_mode is not None:

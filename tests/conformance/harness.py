@@ -34,7 +34,7 @@ class StepRunner:
     states: tuple[Any, ...] | None = None
 
     def __call__(self, ctx: Context) -> dict[str, Any]:
-        part = self.strategy.bind(ctx, self.task)
+        part = ctx.bind(self.strategy, self.task)
         state = None if self.states is None else self.states[ctx.rank]
         if isinstance(part, Service):
             if state is not None:

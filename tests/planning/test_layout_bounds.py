@@ -12,8 +12,8 @@ from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
 from geartrain.simulator.cluster import load_cluster, typical_cluster
-from geartrain.simulator.graph.framework_profiles import parse_framework
 from geartrain.simulator.models.workloads import get_workload
+from geartrain.training.core.framework import parse_framework
 from geartrain.tuning.layout_search.space import (
     LAYOUTS_BY_FRAMEWORK,
     CandidateLayout,

@@ -11,13 +11,13 @@ from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.papers.adascale.method import AdaScale
 from geartrain.papers.gear_training.method import Gear
 from geartrain.papers.spp.method import SPP
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.strategies import STRATEGY_REGISTRY, from_table, parse, parse_list
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.peer_to_peer import PeerToPeer
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.strategies.servers.parameter_server import ParameterServer
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 
 
 def any_value(hint, default):

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
-from geartrain.strategies.model_parallel.execution.activation_checkpointing import apply_activation_checkpointing
+from geartrain.training.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.training.compilation import CompiledBlocks
 from geartrain.training.layout import single_rank_layout
 

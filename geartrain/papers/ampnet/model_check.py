@@ -12,7 +12,7 @@ from geartrain.papers.ampnet.call_graph import (
 from geartrain.papers.ampnet.executor import DataflowExecutor
 from geartrain.papers.ampnet.messages import DataflowMessage, serialize_nested_tensors
 from geartrain.papers.ampnet.placement import NUM_EXAMPLE_SAMPLES, SubmodulePlacement
-from geartrain.strategies.model_parallel.side_effects import preserved_buffers
+from geartrain.training.side_effects import preserved_buffers
 from geartrain.training.strategy_api import Task
 from geartrain.training.task.rng import fork_rng
 

@@ -18,7 +18,7 @@ from geartrain.papers.ampnet.call_graph import (
     trace_submodule_calls,
 )
 from geartrain.simulator.capture.op_cost import record_op_costs
-from geartrain.strategies.model_parallel.side_effects import preserved_buffers
+from geartrain.training.side_effects import preserved_buffers
 from geartrain.training.strategy_api import Task
 from geartrain.training.task.rng import fork_rng
 

@@ -13,10 +13,10 @@ from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.reports.charts import ChartAxis
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.core.framework import FrameworkSpec
 
 # The benchmark in the authors' code: 8 stages of 8 replicas, in float16, with micro-batches of one sequence.
 WORKLOAD = "gpt3-1.3b:attention=explicit"

@@ -19,7 +19,7 @@ from geartrain.simulator.graph.model_structure import BlockLayerCosts, ModelBloc
 from geartrain.simulator.graph.nodes import MeshCollective
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.graph.scheduler import OpTimeEstimator
-from geartrain.strategies.model_parallel.layout_options import factorize_mesh_axis
+from geartrain.strategies.model_parallel.layout.options import factorize_mesh_axis
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.layout import BlockPlan, exclude_axes
 from geartrain.tuning.layout_search.evaluator import LayoutEvaluator

@@ -19,7 +19,7 @@ from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_r
 from geartrain.simulator.models.tracing.tracer import task_workload, trace_step
 from geartrain.simulator.models.workload_cache import cached_if_registered
 from geartrain.simulator.workload.spec import Workload
-from geartrain.strategies.model_parallel.side_effects import override_attributes
+from geartrain.training.side_effects import override_attributes
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import isolated_evaluation
 from geartrain.training.task.rng import fork_rng

@@ -19,8 +19,8 @@ from geartrain.papers.msfusion.channel_tracer import (
     ChannelTracer,
     TensorDim,
 )
-from geartrain.strategies.model_parallel.side_effects import preserved_buffers
 from geartrain.training.analysis.tp_analysis import is_linear, output_dim
+from geartrain.training.side_effects import preserved_buffers
 from geartrain.training.task.rng import fork_rng
 
 # Attributes in which modules commonly store a width or a number of heads. A narrower copy needs them changed too.

@@ -49,17 +49,17 @@ from geartrain.papers.shared.uneven_pipeline.worker import SynchronousStageWorke
 from geartrain.papers.spp.device_order import min_cut_order
 from geartrain.papers.spp.partitioner import partition_stages
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.simulator.graph.pipeline_partition import balance_chunks
 from geartrain.simulator.workload.pipeline_chunks import format_split_points, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.strategies.model_parallel.pipeline_schedules import (
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
     PipelineScheduleTable,
     gpipe_schedule,
     interleaved_1f1b_schedule,
     one_f_one_b_schedule,
     parse_schedule,
 )
+from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.strategy_api import Context, Task, Worker

@@ -15,7 +15,7 @@ from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost,
 from geartrain.simulator.graph.sharded_classifier import classifier_linear_names
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable, parse_schedule
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, parse_schedule
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 

@@ -14,7 +14,8 @@ from geartrain.planning.emit.train_command import GEARTRAIN_TARGET
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.settings import TRAINER_FRAMEWORKS
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
+from geartrain.simulator.graph.framework_profiles import load_framework
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 
 EMIT_TARGETS: Mapping[str, TargetFramework] = {
     "geartrain": GEARTRAIN_TARGET,

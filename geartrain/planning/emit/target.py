@@ -11,11 +11,11 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.simulator.graph.model_structure import analyze_structure
 from geartrain.simulator.prediction.assumptions import describe_training_settings
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.options import PipelineOptions
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.tuning.layout_search.space import CandidateLayout, LayoutSearchSpace
 
 LAUNCH_SCRIPT = "train.sh"

@@ -17,9 +17,9 @@ from geartrain.planning.emit.target import (
 )
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
 from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.simulator.workload.spec import Workload
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 _MODEL_AND_FLAVOR_BY_PRESET = {

@@ -11,8 +11,8 @@ from geartrain.planning.emit.target import (
 )
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.simulator.graph.framework_profiles import EAGER
 from geartrain.strategies.options import PrecisionOptions
+from geartrain.training.core.framework import EAGER
 from geartrain.training.core.strategy_parser import replace_options
 from geartrain.tuning.layout_search.space import LayoutSearchSpace
 

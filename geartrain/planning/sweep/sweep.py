@@ -20,11 +20,11 @@ from geartrain.planning.sweep.runner import run_sweep
 from geartrain.run import arguments
 from geartrain.run.arguments import WorkloadLike
 from geartrain.run.config import takes_fields_of
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.assumptions import describe_assumptions
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import simulate as predict_by_simulation
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy_options import changed_options, option_types
 
 DEFAULT_WORKERS = 8

@@ -13,15 +13,14 @@ from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.cost import layout_cost
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.layout import ParallelLayout
+from geartrain.training.layout import REPLICATE_AXES, ParallelLayout
 
-REPLICATE_AXES = ("dp_replicate",)
 _REPLICA_LAYER_NAME = "replica"
 
 

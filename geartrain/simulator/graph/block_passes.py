@@ -25,16 +25,16 @@ from geartrain.simulator.graph.kernel_sharding import (
     shard_layer,
 )
 from geartrain.simulator.graph.model_structure import BlockLayerCosts, LayerRole, TracedLayer
-from geartrain.simulator.graph.nodes import Allocate, CollectiveKind, GraphNode, MeshCollective, OverlappedOp, Subgraph
+from geartrain.simulator.graph.nodes import Allocate, GraphNode, MeshCollective, OverlappedOp, Subgraph
 from geartrain.simulator.graph.weight_slicing import WeightSlicing
 from geartrain.simulator.memory import peak_bytes_at_batch_size
 from geartrain.simulator.workload.low_precision import add_quantization_kernels
 from geartrain.simulator.workload.spec import BatchDependentDim, Kernel, Layer, ParameterSpec, PeakMemory, Workload
 from geartrain.simulator.workload.transforms import ELEMENT_SIZES, input_bytes, with_kernels, with_weight_casts
-from geartrain.strategies.model_parallel.fsdp_units import has_no_empty_shard
-from geartrain.strategies.model_parallel.pipeline_schedules import ActionKind
+from geartrain.strategies.model_parallel.layout.fsdp_units import has_no_empty_shard
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
 from geartrain.training.core.op_cost import EmbeddingLookup, OpCost, host_device_copy_cost
-from geartrain.training.layout import ActivationCheckpoint, BlockPlan, MeshAxes
+from geartrain.training.layout import ActivationCheckpoint, BlockPlan, CollectiveKind, MeshAxes
 
 _TP_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"columns": "columns", "between": "between", "rows": "rows"}
 _VOCAB_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"embedding": "weights", "head": "columns", "loss": "between"}

@@ -30,7 +30,7 @@ from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, Partitione
 from geartrain.simulator.graph.pipeline_comm_cost import has_heterogeneous_replicas
 from geartrain.simulator.graph.scheduler import OpTimeEstimator, StreamWork, blocking_seconds, stream_work
 from geartrain.simulator.step_cost import Cost
-from geartrain.strategies.model_parallel.pipeline_schedules import ActionKind
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
 from geartrain.training.layout import ParallelLayout
 
 _EXTRAPOLATION_ERROR = 0.002

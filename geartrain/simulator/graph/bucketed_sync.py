@@ -9,7 +9,7 @@ from geartrain.simulator.graph.nodes import Allocate, MeshCollective, Subgraph, 
 from geartrain.simulator.graph.parameter_sync import GraphNodeRecorder, ParameterSyncModel
 from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, PartitionedModel, RankLocalModelBlock
 from geartrain.simulator.workload.spec import ParameterSpec
-from geartrain.strategies.model_parallel.pipeline_schedules import ActionKind
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE, assign_buckets
 from geartrain.training.layout import exclude_axes
 

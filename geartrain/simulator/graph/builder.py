@@ -32,8 +32,8 @@ from geartrain.simulator.graph.partitioned_model import (
 )
 from geartrain.simulator.graph.sharded_classifier import ShardedClassifierGraphBuilder
 from geartrain.simulator.graph.zero_sync import ZeROSyncModel
-from geartrain.strategies.model_parallel.pipeline_actions import actions_by_stage, prefetches_receives
-from geartrain.strategies.model_parallel.pipeline_schedules import ActionKind, ScheduleOp
+from geartrain.strategies.model_parallel.layout.pipeline_actions import actions_by_stage, prefetches_receives
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind, ScheduleOp
 from geartrain.training.core.op_cost import HOST_COPY_OP, OpCost
 from geartrain.training.layout import MeshAxes, exclude_axes
 

@@ -7,10 +7,10 @@ from functools import lru_cache
 from itertools import groupby
 
 from geartrain.simulator.graph.block_passes import LayerRecomputation, plan_recomputation
-from geartrain.simulator.graph.framework_profiles import EAGER
 from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.simulator.workload.transforms import RecomputeSegment, checkpointed_layers, step_memory_from_layers
+from geartrain.training.core.framework import EAGER
 from geartrain.training.layout import ActivationCheckpoint, single_rank_layout
 
 

@@ -17,7 +17,7 @@ from geartrain.simulator.compute.host_work import host_resources_per_rank
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.graph.block_passes import BlockSharding, build_block_subgraph
 from geartrain.simulator.graph.builder import StepGraph, build_step_graph
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
+from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel, mesh_comm_cost_model
 from geartrain.simulator.graph.model_structure import block_index_by_module
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
@@ -31,6 +31,7 @@ from geartrain.simulator.memory import FRAGMENTATION_FRACTION, allocator_cache_b
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
 from geartrain.training.batch_split import even_split_size, split_proportionally
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.layout import MeshAxes, ParallelLayout
 
 _MEMORY_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")

@@ -10,15 +10,18 @@ import re
 from dataclasses import dataclass, field, fields, replace
 from functools import cache, lru_cache
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 from pydantic import ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.input_files import read_toml, validate_data
-from geartrain.common.option_strings import GivenOption, GivenOptions, parse_float, parse_key_values
 from geartrain.simulator.workload.spec import Workload
+from geartrain.training.core.framework import FrameworkSpec, parse_framework
 from geartrain.training.layout import FloatDtype
+
+if TYPE_CHECKING:
+    from geartrain.strategies.model_parallel.parallel import Parallel
 
 FRAMEWORKS_DIR = Path(__file__).parent / "frameworks"
 FusedKernel = Literal[
@@ -183,42 +186,6 @@ def resolve_framework_name(name: str) -> str:
     raise UnknownNameError("framework", name, list_frameworks())
 
 
-@dataclass(frozen=True)
-class FrameworkSpec:
-    """A built-in profile or a TOML file, as the user has named it, and the fields that they have overridden."""
-
-    name: str
-    options: GivenOptions = field(default_factory=GivenOptions)
-
-    def with_options(self, **values: object) -> FrameworkSpec:
-        """Return the framework with these overrides added or replaced. `fused` and `unfused` take tuples."""
-        return FrameworkSpec(self.name, self.options.updated(**values))
-
-    def __str__(self) -> str:
-        if not self.options.items:
-            return self.name
-        return f"{self.name}:{self.options.join(':')}"
-
-    def __repr__(self) -> str:
-        # The repr of a strategy then shows the argument as a user writes it.
-        return repr(str(self))
-
-
-EAGER = FrameworkSpec("eager")
-"""The framework of geartrain's own worker."""
-
-
-@lru_cache(maxsize=256)
-def parse_framework(text: str) -> FrameworkSpec:
-    """Parse `NAME` or `FILE.toml`, optionally followed by `:key=value` overrides. `load_framework` checks them."""
-    name, _, overrides = text.partition(":")
-    options = []
-    for key, spelling in parse_key_values(overrides.replace(":", ","), text, ConfigurationError).items():
-        value = tuple(spelling.split("+")) if key in ("fused", "unfused") else _parse_option_value(spelling)
-        options.append(GivenOption(key, value, spelling.lower()))
-    return FrameworkSpec(name, GivenOptions(tuple(options)))
-
-
 @lru_cache(maxsize=256)
 def load_framework(framework: str | FrameworkSpec) -> FrameworkProfile:
     """Load a framework profile, and apply its overrides. See `parse_framework` for strings.
@@ -260,6 +227,15 @@ def load_framework_for_workload(framework: FrameworkSpec, workload: Workload) ->
     return profile
 
 
+def framework_for_layout(strategy: Parallel) -> FrameworkSpec:
+    """Return the strategy's framework with the options that the step graph needs, but cannot read from the layout."""
+    framework = strategy.framework
+    if strategy.cpu_offload and strategy.param_shard == "off" and load_framework(framework).zero_engine:
+        # The layout of a single worker has no axes, and so does not tell stage 3 from those that keep parameters.
+        return framework.with_options(offloads_parameters=False)
+    return framework
+
+
 def _strip_punctuation(name: str) -> str:
     return re.sub(r"[^a-z0-9]", "", name.lower())
 
@@ -298,13 +274,3 @@ def _override_profile_field(data: dict[str, Any], key: str, value: Any) -> dict[
     if key not in profile_keys:
         raise UnknownNameError("framework option", key, profile_keys + timing_keys)
     return {**data, key: value}
-
-
-def _parse_option_value(text: str) -> object:
-    constants = {"true": True, "false": False, "none": None}
-    if text.lower() in constants:
-        return constants[text.lower()]
-    try:
-        return int(text) if text.isdigit() else parse_float(text)
-    except ValueError:
-        return text

@@ -12,7 +12,7 @@ from geartrain.simulator.graph.kernel_sharding import find_matmul, has_batch_dim
 from geartrain.simulator.workload.low_precision import remove_quantization_kernels
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, PeakMemory, Workload
 from geartrain.simulator.workload.transforms import with_kernels
-from geartrain.strategies.model_parallel.fsdp_units import enclosing_module
+from geartrain.strategies.model_parallel.layout.fsdp_units import enclosing_module
 from geartrain.training.analysis.structure import Block
 
 LayerRole = Literal["other", "columns", "between", "rows", "embedding", "table", "head", "loss", "experts"]

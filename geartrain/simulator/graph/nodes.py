@@ -10,12 +10,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from geartrain.training.core.op_cost import OpCost
-from geartrain.training.layout import MeshAxes
-
-CollectiveKind = Literal["all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "reduce"]
+from geartrain.training.layout import CollectiveKind, MeshAxes
 
 
 class MeshCollective(NamedTuple):

@@ -19,15 +19,14 @@ from geartrain.simulator.graph.nodes import (
     Allocate,
     AsyncCollective,
     AsyncHostOp,
-    CollectiveKind,
     GraphNode,
     MeshCollective,
     Repeat,
     WaitEvent,
 )
 from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, PartitionedModel, RankLocalModelBlock
-from geartrain.strategies.model_parallel.pipeline_schedules import ActionKind
-from geartrain.strategies.model_parallel.two_level_collectives import expand_two_level_collective
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
+from geartrain.strategies.model_parallel.layout.two_level_collectives import two_level_chunk_sizes, two_level_phases
 from geartrain.training.core.op_cost import (
     OpCost,
     disk_transfer_cost,
@@ -35,7 +34,7 @@ from geartrain.training.core.op_cost import (
     host_memory_copy_cost,
     host_optimizer_step_cost,
 )
-from geartrain.training.layout import BlockPlan, MeshAxes, exclude_axes
+from geartrain.training.layout import BlockPlan, CollectiveKind, MeshAxes, ParallelLayout, exclude_axes
 
 _ELEMENT_SIZES: dict[str | None, int] = {"fp32": 4, "bf16": 2, "fp16": 2}
 _UNSHARDED_MEMORY_CATEGORY = "unsharded blocks"
@@ -150,7 +149,7 @@ class ParameterSyncModel:
             self._out.nodes.append(MeshCollective(kind, axes, numel * element_size, element_size))
 
     def _start_collective(self, collective: MeshCollective, event: Hashable, after: Hashable = None) -> None:
-        self._out.nodes.extend(expand_two_level_collective(AsyncCollective(collective, event, after), self._layout))
+        self._out.nodes.extend(_expand_two_level_collective(AsyncCollective(collective, event, after), self._layout))
 
     def _add_memory_bound_op(self, nbytes: float, op: str = "copy", kernels: int = 1) -> None:
         if nbytes:
@@ -556,3 +555,24 @@ class FSDPSyncModel(ParameterSyncModel):
             out.nodes.append(host_memory_copy_cost(self.host["gradients"]))
         elif self.host:
             out.nodes.extend(self._host_optimizer_step_ops())
+
+
+def _expand_two_level_collective(node: AsyncCollective, layout: ParallelLayout) -> Iterator[AsyncCollective]:
+    """Yield the intra- and inter-group phases of a hierarchical collective, or `node` itself if it has one level."""
+    call = node.collective
+    size = node.collective.element_size
+    chunks = two_level_chunk_sizes(layout, call.axes, call.nbytes // size, size)
+    if not chunks:
+        yield node
+        return
+    phases = two_level_phases(call.kind, call.axes)
+    for phase, (kind, axes) in enumerate(phases):
+        # Across groups, only the shards of the ranks along that axis travel. Within a group, all of them do.
+        is_across = axes == call.axes[:1]
+        num_shards = layout.size(axes) if is_across else layout.size(call.axes)
+        for chunk, numel in enumerate(chunks):
+            # A chunk waits only for its own previous phase, so the two levels overlap.
+            after = (node.event, phase - 1, chunk) if phase else node.after
+            is_last = phase == len(phases) - 1 and chunk == len(chunks) - 1
+            event = node.event if is_last else (node.event, phase, chunk)
+            yield AsyncCollective(MeshCollective(kind, axes, numel * num_shards * size, size), event, after)

@@ -11,12 +11,7 @@ from itertools import accumulate, groupby, pairwise
 
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.graph.block_passes import BlockSharding
-from geartrain.simulator.graph.framework_profiles import (
-    FrameworkProfile,
-    FrameworkSpec,
-    load_framework,
-    load_framework_for_workload,
-)
+from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework, load_framework_for_workload
 from geartrain.simulator.graph.kernel_fusion import contains_op
 from geartrain.simulator.graph.kernel_sharding import find_matmul, shard_parameter
 from geartrain.simulator.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
@@ -24,7 +19,12 @@ from geartrain.simulator.graph.sharded_classifier import separate_classifier_hea
 from geartrain.simulator.graph.weight_slicing import WeightSlicing
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.simulator.workload.transforms import with_param_dtype
-from geartrain.strategies.model_parallel.fsdp_units import enclosing_module, fsdp_unit_modules, padded_shard_numel
+from geartrain.strategies.model_parallel.layout.fsdp_units import (
+    enclosing_module,
+    fsdp_unit_modules,
+    padded_shard_numel,
+)
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
 
 

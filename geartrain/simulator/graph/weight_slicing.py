@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from geartrain.simulator.graph.kernel_sharding import is_matmul, shard_layer, shard_parameter
-from geartrain.simulator.graph.nodes import CollectiveKind, MeshCollective
+from geartrain.simulator.graph.nodes import MeshCollective
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec
 from geartrain.simulator.workload.transforms import with_kernels
 from geartrain.training.batch_split import even_split_size
-from geartrain.training.layout import MeshAxes
+from geartrain.training.layout import CollectiveKind, MeshAxes
 
 
 @dataclass(frozen=True)

@@ -14,12 +14,7 @@ from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs.terms import local_batch_sizes, set_node_speeds
 from geartrain.simulator.graph.framework_overhead import with_framework_timing
-from geartrain.simulator.graph.framework_profiles import (
-    EAGER,
-    FrameworkProfile,
-    FrameworkSpec,
-    load_framework,
-)
+from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework
 from geartrain.simulator.workload.spec import Workload
 from geartrain.simulator.workload.transforms import with_param_dtype
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -27,6 +22,7 @@ from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions, PrecisionOptions
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Strategy, check_batch_size
 

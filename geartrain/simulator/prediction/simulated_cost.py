@@ -143,7 +143,7 @@ class _MetaTrainingProgram:
         rounds = None
         if ctx.role == "worker":
             rounds = Rounds(ctx, self.strategy, plan_clients(self.strategy, self.task, ctx.num_workers))
-        worker: Any = self.strategy.bind(ctx, self.task)
+        worker: Any = ctx.bind(self.strategy, self.task)
         if isinstance(worker, Service):
             worker.run()
             return 0

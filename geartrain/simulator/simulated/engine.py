@@ -69,12 +69,16 @@ from geartrain.simulator.simulated.replay import (
 from geartrain.simulator.simulated.state import RankState, SimulationState
 from geartrain.simulator.simulated.store import SimulatedStore
 from geartrain.simulator.simulated.tape import MarkSpan, MarkStep, RankTape
+from geartrain.simulator.timing_only.binding import bind_timing_only
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.training.core.control_plane import REQUEST_LOG_NAME
 from geartrain.training.core.datagrams import DatagramEndpoint
 from geartrain.training.core.services import ServicePlacement
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import Service, Worker
 from geartrain.training.requests import StepRequest, saves_on_preemption
+from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import including_generator_of
 from geartrain.training.trace.rank_log import RunRecord, Span, StepLogEntry
 from geartrain.training.trainer import Trainer
@@ -347,6 +351,11 @@ class SimulatedContext(Context):
     @property
     def has_own_gpu(self) -> bool:
         return False
+
+    def bind(self, strategy: Strategy, task: Task) -> Worker | Service:
+        if self.uses_meta_tensors:
+            return bind_timing_only(self, strategy, task)
+        return super().bind(strategy, task)
 
     def early_exit_error(self, system_exit: SystemExit) -> RankFailed:
         """Return the error to raise when a rank calls `sys.exit` instead of returning, as for a real process."""

@@ -14,9 +14,8 @@ from torch import Tensor, nn
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch_modes
-from geartrain.simulator.costs.cross_replica import REPLICATE_AXES, workload_of_local_shards
+from geartrain.simulator.costs.cross_replica import workload_of_local_shards
 from geartrain.simulator.graph.builder import build_step_graph
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.simulator.graph.mesh_comm_cost import deduplicate_moe_dispatch_tokens, pipeline_stage_rank_groups
 from geartrain.simulator.graph.nodes import (
     Allocate,
@@ -31,7 +30,7 @@ from geartrain.simulator.graph.nodes import (
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.simulator.timing_only.task import TimingOnlyTask
-from geartrain.strategies.model_parallel.cpu_offload_stream import CpuOffloadStream
+from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
 from geartrain.training.core.compute_accounting import (
     COLLECTIVE_LAUNCH,
     HOST_SYNC,
@@ -40,12 +39,13 @@ from geartrain.training.core.compute_accounting import (
     add_simulated_op_times,
 )
 from geartrain.training.core.context import Context
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.sharded_replicas import replica_context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.layout import MeshAxes, ParallelLayout
+from geartrain.training.layout import REPLICATE_AXES, MeshAxes, ParallelLayout
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 

@@ -349,6 +349,8 @@ class TimingOnlyTask(Task):
         TimingOnlyTask(get_workload("resnet50")).build_model(seed=0)
     """
 
+    is_timing_only = True
+
     def __init__(self, workload: Workload, *, recorded: bool = True) -> None:
         self.workload = workload
         self.recorded = recorded

@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.input_files import read_json, read_text, record_input_file
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy_options import option_types
 from geartrain.training.core.strategy_parser import parse_options
 

@@ -34,7 +34,7 @@ class FSDP(ReshardOptions, ShardedPreset):
     two bytes per element, their compute dtype. Memory for model state: (parameters + gradients + optimizer)/S, plus the
     unsharded blocks.
 
-        step time: predicted by scheduling the kernels and collectives; see `geartrain.simulator.graph`
+        step time: predicted by scheduling the kernels and collectives
 
     With `cpu_offload`, the device holds only unsharded blocks and activations. Each all-gather starts with a copy from
     the host, and each reduce-scatter ends with a copy to it. Both overlap with compute, except for gradients that

@@ -13,12 +13,11 @@ from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.fsdp import FSDP
+from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence
 
 if TYPE_CHECKING:
-    from geartrain.training.core.context import Context
-    from geartrain.training.core.worker import Service, Worker
     from geartrain.training.task.definition import Task
 
 
@@ -62,8 +61,8 @@ class HSDP(FSDP):
         resolved = self._with_intra_node_sharding(placement.nodes[: placement.num_workers])
         return FSDP.resolve_options(resolved, workload, placement, batch, compute_model)
 
-    def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        return FSDP.bind(self._with_intra_node_sharding(ctx.nodes[: ctx.num_workers]), ctx, task)
+    def parallel_on_nodes(self, nodes: Sequence[int]) -> Parallel:
+        return self._with_intra_node_sharding(nodes).parallel(len(nodes))
 
     def _with_intra_node_sharding(self, nodes: Sequence[int]) -> HSDP:
         if self.dp_shard:

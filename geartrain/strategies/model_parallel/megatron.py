@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
 

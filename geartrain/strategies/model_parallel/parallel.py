@@ -16,12 +16,12 @@ from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.cross_replica import sharded_replicas_step_cost
 from geartrain.simulator.graph.cost import layout_cost
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
+from geartrain.simulator.graph.framework_profiles import framework_for_layout, load_framework
 from geartrain.simulator.graph.pipeline_partition import balanced_split_points
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.layout_options import (
+from geartrain.strategies.model_parallel.layout.options import (
     expand_mesh_sub_axes,
     factorize_mesh_axis,
     format_block_overrides,
@@ -30,7 +30,7 @@ from geartrain.strategies.model_parallel.layout_options import (
     parse_mesh_axes,
     parse_rank_order,
 )
-from geartrain.strategies.model_parallel.pipeline_actions import choose_num_microbatches
+from geartrain.strategies.model_parallel.layout.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.options import (
     CheckpointOptions,
     OffloadOptions,
@@ -40,6 +40,7 @@ from geartrain.strategies.options import (
     ReshardOptions,
     TensorParallelOptions,
 )
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.strategy import (
     Equivalence,
     OnResize,
@@ -326,33 +327,16 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             return sharded_replicas_step_cost(
                 self.replicate, workload, layout, placement, batch, compute_model, self.framework
             )
-        return layout_cost(workload, layout, placement, batch, compute_model, self.framework_for_layout)
-
-    @property
-    def framework_for_layout(self) -> FrameworkSpec:
-        """`framework` with the options that the step graph needs, but cannot read from the layout."""
-        if self.cpu_offload and self.param_shard == "off" and load_framework(self.framework).zero_engine:
-            # The layout of a single worker has no axes, and so does not tell stage 3 from those that keep parameters.
-            return self.framework.with_options(offloads_parameters=False)
-        return self.framework
+        return layout_cost(workload, layout, placement, batch, compute_model, framework_for_layout(self))
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        from geartrain.simulator.timing_only.step_graph_replay import ShardedReplicasReplayWorker, StepGraphReplayWorker
-
-        layout = self.layout(ctx.num_workers)
-        if ctx.uses_meta_tensors and self.replicate:
-            return ShardedReplicasReplayWorker(ctx, task, layout, self.framework, self.replicate)
-        if ctx.uses_meta_tensors:
-            return StepGraphReplayWorker(ctx, task, layout, self.framework_for_layout)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
         from geartrain.strategies.model_parallel.execution.worker import ParallelWorker
 
-        return ParallelWorker(ctx, task, layout, self.pp * self.virtual_stages, self.replicate)
+        return ParallelWorker(ctx, task, self.layout(ctx.num_workers), self.pp * self.virtual_stages, self.replicate)
 
     def check_task(self, task: Task, num_workers: int) -> None:
-        from geartrain.simulator.timing_only.task import TimingOnlyTask
-
-        if isinstance(task, TimingOnlyTask):
+        if task.is_timing_only:
             return
         from geartrain.strategies.model_parallel.execution.model_analysis import validate_layout_before_launch
 

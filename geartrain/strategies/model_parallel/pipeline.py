@@ -13,8 +13,8 @@ from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.model_parallel.layout.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages, limit_microbatches
-from geartrain.strategies.model_parallel.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements

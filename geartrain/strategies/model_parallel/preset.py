@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -60,6 +61,10 @@ class ParallelPreset(LayoutStrategy):
             expansions[num_workers] = self._expand(num_workers)
         return expansions[num_workers]
 
+    def parallel_on_nodes(self, nodes: Sequence[int]) -> Parallel:
+        """Return `parallel` for workers with these node indices."""
+        return self.parallel(len(nodes))
+
     def _expand(self, num_workers: int) -> Parallel:
         own_options = option_types(type(self))
         options = {}
@@ -98,7 +103,7 @@ class ParallelPreset(LayoutStrategy):
         self.parallel(num_workers).check_task(task, num_workers)
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        return self.parallel(ctx.num_workers).bind(ctx, task)
+        return self.parallel_on_nodes(ctx.nodes[: ctx.num_workers]).bind(ctx, task)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE

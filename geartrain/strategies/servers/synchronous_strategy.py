@@ -96,16 +96,10 @@ class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
         return blocked_overlap_warnings(task, "updates and replies do not overlap with backward or with other pushes")
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        from geartrain.strategies.model_parallel.checkpointing_worker import checkpointed_timing_task
         from geartrain.strategies.servers.synchronous import SyncServerService, SyncServerWorker
 
         if ctx.role != "worker":
             return SyncServerService(ctx, task, self.make_partition, self.push_parts)
-        if ctx.uses_meta_tensors and self.activation_checkpoint != "none":
-            timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
-            return SyncServerWorker(
-                ctx, timing_task, self.make_partition, "none", self.num_microbatches, self.push_parts
-            )
         return SyncServerWorker(
             ctx, task, self.make_partition, self.activation_checkpoint, self.num_microbatches, self.push_parts
         )

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cached_property
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import torch
 import torch.distributed as dist
@@ -25,6 +25,11 @@ from geartrain.training.core.control_plane import ControlPlane
 from geartrain.training.core.datagrams import DatagramEndpoint
 from geartrain.training.core.membership import AllWorkers, Members, Membership, MemberSource, SharedState
 from geartrain.training.core.quorum import Quorum
+
+if TYPE_CHECKING:
+    from geartrain.training.core.strategy import Strategy
+    from geartrain.training.core.worker import Service, Worker
+    from geartrain.training.task.definition import Task
 
 Role = str
 """The role of a rank: `"worker"`, or a service name such as `"server"`."""
@@ -149,6 +154,10 @@ class Context(ABC):
     def members_can_change(self) -> bool:
         """Whether a round may have other members than the `num_workers` workers, even if there is only one of those."""
         return self.roster is not None or self.quorum is not None
+
+    def bind(self, strategy: Strategy, task: Task) -> Worker | Service:
+        """Create this rank's worker or service with `Strategy.bind`. A timing-only run may substitute its own."""
+        return strategy.bind(self, task)
 
     def membership(self, shared_state: SharedState) -> Membership:
         """Return what decides who takes part in each round. All workers call this once, at the same point.

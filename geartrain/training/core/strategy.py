@@ -12,9 +12,9 @@ from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option, Placeholder
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec, parse_framework
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
+from geartrain.training.core.framework import FrameworkSpec, parse_framework
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy_format import format_strategy

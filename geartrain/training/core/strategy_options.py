@@ -23,7 +23,7 @@ import pydantic
 from geartrain.common.errors import StrategyError
 from geartrain.common.option_strings import MAX_FLOAT_OPTION
 from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.training.core.framework import FrameworkSpec
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 from geartrain.common.errors import StrategyError, UnitError, UnknownNameError
 from geartrain.common.option_strings import parse_float, parse_int, parse_key_values
 from geartrain.common.units import parse_size
-from geartrain.simulator.graph.framework_profiles import FrameworkSpec
+from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_options import OptionType, invalid_option_error, option_types
 

@@ -130,6 +130,7 @@ class Task(CloudpickleMixin):
     Attributes:
         source: The origin of the data, for reports.
         kind: The family of a specialized task, such as a graph, which decides the strategies that can train it.
+        is_timing_only: Whether the task replays the costs of a model in a simulation, and has no weights or data.
         takes_user_model: Whether a subclass in geartrain gets its model and loss from the user, as `Task` itself does.
         notes: Warnings about the data, such as truncated samples, which are shown before training.
         batch_per_worker: The default local batch size.
@@ -142,6 +143,7 @@ class Task(CloudpickleMixin):
     name: str = "task"
     source: str = "a user-defined task"
     kind: TaskKind | None = None
+    is_timing_only = False
     takes_user_model: bool = False
     notes: tuple[str, ...] = ()
     batch_per_worker: int = DEFAULT_BATCH_PER_WORKER

@@ -12,12 +12,12 @@ from geartrain.common.units import format_memory
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs.cache import CostCache
-from geartrain.simulator.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.simulator.rank_memory import most_memory_constrained_rank
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.options import CheckpointOptions, PrecisionOptions
+from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.tuning.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator

@@ -33,7 +33,7 @@ from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable, ScheduleOp
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 from geartrain.tasks.character_lm import CharacterLMTask
 from geartrain.tasks.digits import Digits
 from geartrain.training.early_stopping import StoppingTargets

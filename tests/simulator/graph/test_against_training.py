@@ -59,7 +59,7 @@ def task_and_workload(name, seq_len):
 
 def second_step(strategy, task, ctx, scope=nullcontext):
     """Train for two steps, the second inside `scope(worker)`, and return that scope."""
-    worker = strategy.bind(ctx, task)
+    worker = ctx.bind(strategy, task)
     batches = task.batches(*strategy.data_shard(ctx.rank, ctx.num_workers), BATCH, 0)
     worker.step(batches)
     ctx.clock.sleep(0.01)  # separates the steps in the log

@@ -12,11 +12,12 @@ from geartrain.simulator.cluster import Placement, typical_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.graph.builder import build_step_graph
 from geartrain.simulator.graph.framework_overhead import with_framework_timing
-from geartrain.simulator.graph.framework_profiles import EAGER, load_framework
+from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.graph.nodes import Subgraph
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.core.framework import EAGER
 
 MODELS = ("llama3-8b", "llama3-8b:tuning=lora", "gpt2", "mixtral-8x7b", "resnet50")
 FRAMEWORKS = ("eager", "eager", "megatron", "megatron:dp_overlap=true", "torchtitan", "transformers", "nanotron")

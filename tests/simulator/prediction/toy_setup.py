@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 
 from geartrain.planning.predict.predict import PredictOptions
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
-from geartrain.simulator.graph.framework_profiles import parse_framework
 from geartrain.simulator.models.workload_options import parse_workload_spec, resolve_workload_options
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
@@ -13,6 +12,7 @@ from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec, TrainingRecipe, Workload
 from geartrain.strategies import parse
 from geartrain.training.analysis.structure import Block
+from geartrain.training.core.framework import parse_framework
 from geartrain.training.core.strategy import Strategy
 
 MEBI = 2**20

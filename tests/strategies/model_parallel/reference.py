@@ -70,7 +70,7 @@ class TrainAndGather:
     batch: int
 
     def __call__(self, ctx):
-        worker = self.strategy.bind(ctx, self.task)
+        worker = ctx.bind(self.strategy, self.task)
         batches = self.task.batches(*self.strategy.data_shard(ctx.rank, ctx.num_workers), self.batch, 0)
         for step in range(self.steps):
             torch.manual_seed(step)

@@ -9,7 +9,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.pipeline_actions import actions_by_stage, choose_num_microbatches
+from geartrain.strategies.model_parallel.layout.pipeline_actions import actions_by_stage, choose_num_microbatches
 from geartrain.training.trace.step_times import mean_step_statistics
 from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer

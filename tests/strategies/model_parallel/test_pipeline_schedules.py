@@ -9,7 +9,7 @@ from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
     build_greedy_list_schedule,
     simulate_schedule_timeline,
 )
-from geartrain.strategies.model_parallel.pipeline_schedules import (
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
     PipelineScheduleTable,
     ScheduleOp,
     gpipe_schedule,

@@ -91,7 +91,7 @@ def test_a_slow_worker_spreads_its_steps_and_the_fast_one_hardly_waits(step_seco
 def test_the_model_is_that_of_a_plain_loop_that_passes_over_no_data(step_seconds, normalizes):
     class Recording(Trainer):
         def __call__(self, ctx):
-            worker = self.strategy.bind(ctx, self.task)
+            worker = ctx.bind(self.strategy, self.task)
             return super().__call__(ctx, worker), weights(worker.model)
 
     options = ",weights=equal" if normalizes else ""

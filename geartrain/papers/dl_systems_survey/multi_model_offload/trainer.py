@@ -23,7 +23,7 @@ from geartrain.papers.dl_systems_survey.multi_model_trainer import (
     WorkRecord,
     single_rank_context,
 )
-from geartrain.strategies.model_parallel.cpu_offload_stream import CpuOffloadStream
+from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
 from geartrain.strategies.model_parallel.execution.deferred_init import reject_gradient_hooks
 from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.compute_accounting import HOST_SYNC, add_simulated_op_time, untimed

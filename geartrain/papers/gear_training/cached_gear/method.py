@@ -26,7 +26,6 @@ from geartrain.papers.gear_training.workload import ItemWorkload
 from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.side_effects import override_attributes
 from geartrain.training.batch_split import shard_range
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.compute_accounting import untimed
@@ -35,6 +34,7 @@ from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Equivalence, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.side_effects import override_attributes
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
 from geartrain.training.task.dry_run import is_batch_norm
 from geartrain.training.task.evaluation import isolated_evaluation

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.graph.networks import import_graph_library
-from geartrain.strategies.model_parallel.side_effects import override_attributes
+from geartrain.training.side_effects import override_attributes
 
 _SUM_OR_MEAN_AGGREGATIONS = ("add", "sum", "mean")
 

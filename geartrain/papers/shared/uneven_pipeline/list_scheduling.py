@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from geartrain.common.errors import StrategyError
-from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable, ScheduleOp
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 
 StageOrLinkId = tuple[int, ...]
 """A resource that runs one op at a time: a pipeline stage `(stage,)` or a network link `(stage, stage)`.

@@ -19,7 +19,7 @@ from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
 )
 from geartrain.papers.shared.uneven_pipeline.stage_plan import LOSS_SUMS_BYTES, StagePlan
 from geartrain.simulator.step_cost import Cost, Traffic, sum_traffic
-from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable, ScheduleOp
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 
 
 class SynchronousPipelineCost:

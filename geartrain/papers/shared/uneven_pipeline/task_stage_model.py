@@ -23,13 +23,13 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     check_stage_output_shape,
     make_placeholder_tensor,
 )
-from geartrain.strategies.model_parallel.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.analysis.block_tracer import intercept_blocks
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.sync_batch_norm import SyncBatchNormMode, join_own_group
 from geartrain.training.layout import BlockPlan, ParallelLayout
+from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss

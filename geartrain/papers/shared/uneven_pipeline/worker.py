@@ -23,8 +23,8 @@ from geartrain.papers.shared.uneven_pipeline.stage_model import SimulatedStageMo
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.simulator.timing_only.task import TimingOnlyTask
-from geartrain.strategies.model_parallel.pipeline_schedules import PipelineScheduleTable
-from geartrain.strategies.model_parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
+from geartrain.strategies.model_parallel.execution.pipeline_state_dict import load_stage_state_dict, stage_state_dict
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context

@@ -11,7 +11,8 @@ Start with `worker`. The first group of modules below is what it calls in a step
     full_model                          the unsharded model, for evaluation and saving
 
     pipeline_stages, pipeline_executor  pipeline parallelism
+    pipeline_evaluation                 evaluation in which each stage runs its own blocks
+    pipeline_state_dict                 the part of the model's state that a stage holds
     bucketed_reducer                    the gradient all-reduce of a layout that shards nothing
-    activation_checkpointing            recomputation of blocks in backward
-    offloading                          weights and optimizer state in host memory or on disk
+    offloading, cpu_offload_stream      weights and optimizer state in host memory or on disk
 """

@@ -43,8 +43,8 @@ from geartrain.strategies.model_parallel.execution.lazy_storage import Parameter
 from geartrain.strategies.model_parallel.execution.mesh_collectives import MeshAxisCollective
 from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProcessGroups
 from geartrain.strategies.model_parallel.execution.offloading import OffloadCopyScheduler
-from geartrain.strategies.model_parallel.fsdp_units import enclosing_module, fsdp_unit_modules
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import uneven_chunk
+from geartrain.strategies.model_parallel.layout.fsdp_units import enclosing_module, fsdp_unit_modules
 from geartrain.training.analysis.block_tracer import BlockCall, ForwardTrace
 from geartrain.training.analysis.model_blocks import find_blocks_without_tracing
 from geartrain.training.layout import BlockPlan, FloatDtype, MeshAxes, ParallelLayout, exclude_axes

@@ -14,7 +14,6 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import map_tensors
-from geartrain.simulator.graph.pipeline_partition import balance_chunks
 from geartrain.strategies.model_parallel.execution.deferred_init import DeferredInitModel
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import TORCH_DTYPES, compute_dtypes
 from geartrain.strategies.model_parallel.execution.lazy_storage import lazily_loaded_parameters
@@ -25,11 +24,12 @@ from geartrain.strategies.model_parallel.layer_sharding.activation_splits import
     ContextParallelSplit,
 )
 from geartrain.strategies.model_parallel.layer_sharding.planner import plan_splits
-from geartrain.strategies.model_parallel.side_effects import trace_without_side_effects
+from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
 from geartrain.training.analysis.block_tracer import ActivationRef
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.layout import ParallelLayout
+from geartrain.training.side_effects import trace_without_side_effects
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.output_files import reserve_file_space
 from geartrain.common.torch_compat.modules import hook_fsdp_unshard
-from geartrain.strategies.model_parallel.cpu_offload_stream import CpuOffloadStream
+from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
 from geartrain.strategies.model_parallel.execution.shard_optimizer import ShardOptimizerStep
 from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed

@@ -26,7 +26,6 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.torch_compat.modules import split_input_and_weight_backward
 from geartrain.strategies.model_parallel.layer_sharding.verification_model import copy_detached
-from geartrain.strategies.model_parallel.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.analysis.block_tracer import (
     ActivationRef,
     BlockCall,
@@ -34,6 +33,7 @@ from geartrain.training.analysis.block_tracer import (
     intercept_blocks,
 )
 from geartrain.training.core.compute_accounting import untimed
+from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.loss_group import loss_group
 from geartrain.training.task.rng import fork_rng, seed_rng

@@ -40,8 +40,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.costs.cross_replica import REPLICATE_AXES
-from geartrain.strategies.model_parallel.execution.activation_checkpointing import apply_activation_checkpointing
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import start_all_reduce
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import (
     TORCH_DTYPES,
@@ -61,10 +59,11 @@ from geartrain.strategies.model_parallel.execution.offloading import DelayedOpti
 from geartrain.strategies.model_parallel.execution.pipeline_evaluation import PipelineRanks
 from geartrain.strategies.model_parallel.execution.pipeline_executor import PipelineExecutor
 from geartrain.strategies.model_parallel.execution.pipeline_stages import BlockShapeInference, make_placeholder_tensor
+from geartrain.strategies.model_parallel.execution.pipeline_state_dict import load_stage_state_dict, stage_state_dict
 from geartrain.strategies.model_parallel.execution.shard_optimizer import GatheringOptimizerStep, ShardOptimizerStep
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import MeshModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import apply_splits
-from geartrain.strategies.model_parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
+from geartrain.training.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.buckets import is_gradient_unused
 from geartrain.training.core.compute_accounting import untimed
@@ -77,7 +76,7 @@ from geartrain.training.core.sharded_replicas import LocalShardStepHooks, replic
 from geartrain.training.core.strategy import Strategy, is_sharding_invariant
 from geartrain.training.core.training_step import BackwardResult, HookedWorker
 from geartrain.training.core.worker import ParameterAccess, WritableParameters
-from geartrain.training.layout import MeshAxes, ParallelLayout, exclude_axes
+from geartrain.training.layout import REPLICATE_AXES, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss, one_if_zero

@@ -15,8 +15,8 @@ from torch.distributed.tensor import DTensor
 
 from geartrain.common.errors import StrategyError
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup, TensorMap
-from geartrain.strategies.model_parallel.side_effects import override_attributes
 from geartrain.training.layout import MeshAxes
+from geartrain.training.side_effects import override_attributes
 
 Forward = Callable[..., Any]
 

@@ -24,7 +24,7 @@ from geartrain.strategies.model_parallel.layer_sharding.base import (
     wrap_forward,
 )
 from geartrain.strategies.model_parallel.layer_sharding.vocab_parallel import local_embedding_shard
-from geartrain.strategies.model_parallel.side_effects import override_attributes
+from geartrain.training.side_effects import override_attributes
 
 
 def count_experts(module: nn.Module) -> int:

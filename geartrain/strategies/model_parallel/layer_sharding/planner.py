@@ -18,7 +18,6 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import tensors_in
-from geartrain.strategies.model_parallel.fsdp_units import has_no_empty_shard
 from geartrain.strategies.model_parallel.layer_sharding.activation_splits import (
     ActivationSplit,
     BatchGatherSplit,
@@ -46,6 +45,7 @@ from geartrain.strategies.model_parallel.layer_sharding.verification import (
 )
 from geartrain.strategies.model_parallel.layer_sharding.verification_model import VerificationModel, upcast_to_fp32
 from geartrain.strategies.model_parallel.layer_sharding.vocab_parallel import VocabEmbeddingSplit, VocabHeadSplit
+from geartrain.strategies.model_parallel.layout.fsdp_units import has_no_empty_shard
 from geartrain.training.analysis.model_blocks import block_names
 from geartrain.training.analysis.structure import TensorParallelLinearPair
 from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism, is_linear

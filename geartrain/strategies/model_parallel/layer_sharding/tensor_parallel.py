@@ -26,8 +26,8 @@ from geartrain.strategies.model_parallel.layer_sharding.base import (
     substituted_parameters,
     wrap_forward,
 )
-from geartrain.strategies.model_parallel.side_effects import override_attributes
 from geartrain.training.analysis.tp_analysis import output_dim
+from geartrain.training.side_effects import override_attributes
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,7 +11,7 @@ from geartrain.papers.shared.uneven_pipeline.stage_plan import (
     parse_stage_plan,
     plan_activation_transfers,
 )
-from geartrain.simulator.graph.pipeline_partition import balance_chunks
+from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
 
 
 @pytest.mark.parametrize("text", ["3@0", "2@0/1@1+2", "1.1@1/2.1@0", "1@3/1@0+1+2"])

@@ -5,11 +5,8 @@ Source: Wu et al., PaRO (2023, arXiv 2310.06003), where overlapping the two leve
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from geartrain.simulator.graph.nodes import AsyncCollective, CollectiveKind, MeshCollective
 from geartrain.training.batch_split import even_split_size
-from geartrain.training.layout import MeshAxes, ParallelLayout
+from geartrain.training.layout import CollectiveKind, MeshAxes, ParallelLayout
 
 
 def two_level_phases(kind: CollectiveKind, axes: MeshAxes) -> list[tuple[CollectiveKind, MeshAxes]]:
@@ -34,24 +31,3 @@ def two_level_chunk_sizes(layout: ParallelLayout, axes: MeshAxes, numel: int, el
     shard_numel = -(-numel // layout.size(axes))
     count = min(layout.overlap.two_level_chunks, shard_numel)
     return [even_split_size(shard_numel, count, index) for index in range(count)]
-
-
-def expand_two_level_collective(node: AsyncCollective, layout: ParallelLayout) -> Iterator[AsyncCollective]:
-    """Yield the intra- and inter-group phases of a hierarchical collective, or `node` itself if it has one level."""
-    call = node.collective
-    size = node.collective.element_size
-    chunks = two_level_chunk_sizes(layout, call.axes, call.nbytes // size, size)
-    if not chunks:
-        yield node
-        return
-    phases = two_level_phases(call.kind, call.axes)
-    for phase, (kind, axes) in enumerate(phases):
-        # Across groups, only the shards of the ranks along that axis travel. Within a group, all of them do.
-        is_across = axes == call.axes[:1]
-        num_shards = layout.size(axes) if is_across else layout.size(call.axes)
-        for chunk, numel in enumerate(chunks):
-            # A chunk waits only for its own previous phase, so the two levels overlap.
-            after = (node.event, phase - 1, chunk) if phase else node.after
-            is_last = phase == len(phases) - 1 and chunk == len(chunks) - 1
-            event = node.event if is_last else (node.event, phase, chunk)
-            yield AsyncCollective(MeshCollective(kind, axes, numel * num_shards * size, size), event, after)

@@ -1,6 +1,6 @@
 """The schedules of `torch.distributed.pipelining` as plain lists of actions per stage.
 
-    gpipe, 1f1b, interleaved    see `geartrain.strategies.model_parallel.pipeline_schedules`
+    gpipe, 1f1b, interleaved    see `geartrain.strategies.model_parallel.layout.pipeline_schedules`
     zero_bubble                 1f1b with backward split into I, the input gradient that the previous stage
                                 waits for, and W, the weight gradient, which stage s delays by s micro-batches
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.errors import StrategyError
-from geartrain.strategies.model_parallel.pipeline_schedules import (
+from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
     ScheduleOp,
     gpipe_schedule,
     interleaved_1f1b_schedule,

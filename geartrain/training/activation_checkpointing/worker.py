@@ -9,11 +9,7 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
-from geartrain.simulator.models.workload_cache import cached_task_workload
-from geartrain.simulator.timing_only.task import TimingOnlyTask
-from geartrain.strategies.model_parallel.execution.activation_checkpointing import apply_activation_checkpointing
-from geartrain.strategies.model_parallel.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.training.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
@@ -21,6 +17,7 @@ from geartrain.training.core.shardability import is_optimizer_shardable
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import StepResult
 from geartrain.training.layout import ActivationCheckpoint, single_rank_layout
+from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
@@ -95,9 +92,3 @@ class BlockCheckpointing:
                 vars(module).pop("forward", None)
                 if forward is not None:
                     module.forward = forward
-
-
-def checkpointed_timing_task(task: Task, mode: ActivationCheckpoint) -> TimingOnlyTask:
-    """Return a stand-in for `task` on meta tensors, whose costs include the recomputation."""
-    workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-    return TimingOnlyTask(checkpointed_workload(workload, mode))

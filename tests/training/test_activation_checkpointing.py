@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from geartrain.common.errors import StrategyError
-from geartrain.strategies.model_parallel.execution.activation_checkpointing import apply_activation_checkpointing
+from geartrain.training.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.training.layout import BlockPlan, ParallelLayout
 
 pytestmark = pytest.mark.extended

@@ -1,0 +1,1 @@
+"""Activation checkpointing: blocks are recomputed in backward instead of saving their activations."""
