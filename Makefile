@@ -35,7 +35,7 @@ SOAK_OPTIONS = --part '$(PART)' --passed-file $(SOAK_FILE)
 .NOTPARALLEL:
 
 help:
-	@echo "make demo         pick a method, lose a host, try Gear and plan, in about a minute"
+	@echo "make demo         pick a method, lose a node, try Gear and plan, in about a minute"
 	@echo "make test         lint, then run the quick tests of every package"
 	@echo "make test-part    run every test of PART=diloco or PART=training/checkpoint, also slow ones"
 	@echo "make test-all     what CI runs: also longer tests, datasets, browser and the newest PyTorch"
@@ -64,7 +64,7 @@ help:
 
 .venv/.all: .venv/.dev
 	@echo "installing experiment trackers and other frameworks"
-	@$(BIN)/python $(INSTALL) --group libraries --group launchers -e '.[quorum,s3,trackers]' '$(TORCH)'
+	@$(BIN)/python $(INSTALL) --group launchers -e '.[quorum,s3,trackers]' '$(TORCH)'
 	@touch $@
 
 .venv-oldest/.all: $(REQUIREMENTS)
@@ -78,7 +78,7 @@ help:
 # Megatron's argument parser is only in wheels for Python 3.12, but is plain Python.
 site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()[0])")
 .venv-newest/.all: $(REQUIREMENTS) tests/requirements-newest.txt tests/requirements-frameworks.txt \
-  tests/requirements-programs.txt
+  tests/requirements-flower.txt
 	@echo "installing the newest PyTorch and other frameworks into .venv-newest (7 GB)"
 	@$(PYTHON) -m venv --clear .venv-newest
 	@.venv-newest/bin/python $(INSTALL) -e . -r tests/requirements-newest.txt
@@ -88,7 +88,7 @@ site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()
 	@# PEFT imports bitsandbytes if it can, so only the test that needs it adds this folder to the path.
 	@.venv-newest/bin/python -m pip install -qq --no-compile --no-deps --target .venv-newest/optional bitsandbytes==0.50.2
 	@.venv-newest/bin/python -m pip install -qq --no-compile --no-deps \
-	  --target .venv-newest/programs/site-packages -r tests/requirements-programs.txt
+	  --target .venv-newest/programs/site-packages -r tests/requirements-flower.txt
 	@touch $@
 
 lint: .venv/.dev

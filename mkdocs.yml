@@ -1,5 +1,5 @@
 site_name: geartrain
-site_description: Train a PyTorch model soonest on the machines that you have.
+site_description: Train PyTorch models faster on the machines that you have.
 docs_dir: docs
 site_dir: build/site
 use_directory_urls: false
@@ -40,7 +40,6 @@ extra_css:
 # An index links to these pages.
 not_in_nav: |
   reference/papers/*
-  reference/rules/*
   reference/strategies/*
 
 nav:
@@ -48,10 +47,11 @@ nav:
   - Start:
       - start/install.md
       - start/train.md
-      - start/simulate.md
       - start/plan.md
   - Train:
       - train/own-loop.md
+      - trainers/transformers.md
+      - trainers/lightning.md
       - train/tasks.md
       - train/auto.md
       - train/clusters.md
@@ -69,20 +69,12 @@ nav:
       - research/federated.md
       - research/describe-a-cluster.md
       - research/notebooks.md
-  - Your job:
-      - job/out-of-memory.md
-      - job/slow.md
-      - job/judge-a-change.md
-      - job/stuck.md
-      - job/trains-wrongly.md
+  - Plan:
       - job/choose-gpus.md
-  - Your trainer:
-      - trainers/transformers.md
+      - job/out-of-memory.md
       - trainers/axolotl.md
       - trainers/deepspeed.md
       - trainers/torchtitan.md
-      - trainers/lightning.md
-      - trainers/diffusers.md
   - How it works:
       - explanation/architecture.md
       - explanation/simulator.md
@@ -94,7 +86,6 @@ nav:
       - reference/leaderboard.md
       - reference/papers.md
       - reference/strategies/index.md
-      - reference/rules/index.md
       - reference/cli.md
       - reference/job.md
       - reference/api.md

@@ -61,9 +61,6 @@ BENCHMARKS = (
     Benchmark("sparse-linear-speed", "speed.sparse_linear:speed", 1, "an epoch against scikit-learn", timed=True),
     Benchmark("spiking-memory", "speed.spiking:memory", 0.5, "memory per rank"),
     Benchmark("spiking-speed", "speed.spiking:speed", 0.5, "steps on two CPU cores", timed=True),
-    Benchmark(
-        "data-loader", "accuracy.data_loader:epoch_times", 0.3, "simulated against real data loaders", timed=True
-    ),
     Benchmark("device-time", "accuracy.device_time:step_times", 24, "predicted against real CPU steps", timed=True),
     Benchmark(
         "emulated-links",
@@ -110,47 +107,8 @@ BENCHMARKS = (
         needs="--input RUNS.csv; see fit_frameworks.py",
     ),
     Benchmark("plan-agreement", "accuracy.plan_agreement:measure", 8, "predictions against simulated Trainer jobs"),
-    Benchmark("gpu-overlap", "accuracy.gpu_overlap:step_times", 3, "predicted overlap against simulated GPUs"),
     Benchmark("memory", "accuracy.memory:peak_memory", 3, "predicted against measured tensor memory"),
-    Benchmark(
-        "full-size",
-        "accuracy.full_size:torchtitan_runs",
-        10,
-        "torchtitan's Llama 3 against published runs",
-        needs="`make .venv-newest/.all`",
-    ),
-    Benchmark(
-        "compiled-scripts",
-        "accuracy.compiled_scripts:step_time_errors",
-        2,
-        "modded-nanogpt's records against their logs",
-        needs="--input FOLDER; see compiled_scripts.py",
-    ),
-    Benchmark(
-        "pytorch-tests",
-        "accuracy.pytorch_tests:pass_rate",
-        4,
-        "PyTorch's own tests on simulated GPUs",
-        needs="`pip install expecttest`",
-    ),
-    Benchmark(
-        "operator-dtypes-table",
-        "accuracy.operator_dtypes:derive_table",
-        0.5,
-        "derive the dtypes that simulated GPUs accept",
-        needs="`pip install expecttest`",
-    ),
-    Benchmark(
-        "operator-dtypes",
-        "accuracy.operator_dtypes:agreement",
-        1,
-        "simulated GPUs against PyTorch's operator database",
-        needs="`pip install expecttest`",
-    ),
-    Benchmark("traincheck", "accuracy.traincheck:detection_rates", 2, "`check` on TrainCheck's silent errors"),
     Benchmark("speed-memory", "speed.memory:growth", 15, "a worker's memory over 20,000 steps"),
-    Benchmark("speed-check", "speed.check:cpu_times", 1.5, "all checks of a script against one simulation"),
-    Benchmark("speed-sandbox", "speed.sandbox:overhead", 5, "a simulation with and without its sandbox"),
     Benchmark("speed-pruning", "speed.pruning:random_questions", 5, "random plans with and without pruning"),
     Benchmark("speed-commands", "speed.plan:command_times", 2, "list, predict and plan against importing PyTorch"),
     Benchmark("speed-plan", "speed.plan:cpu_times", 2, "CPU time of large plans"),
@@ -172,10 +130,6 @@ BENCHMARKS = (
         4,
         "FedAvg against pfl, Flower and EXO Gym",
         needs="--input FOLDER; see federated/compare.py",
-    ),
-    Benchmark("speed-memory-advice", "speed.memory_advice:advice_cost", 3, "all advice for Llama 3 8B"),
-    Benchmark(
-        "speed-simulate", "speed.simulate:against_meta_device", 2, "the README's Llama 3 8B against a plain loop"
     ),
     Benchmark("speed-strategies", "speed.strategies:step_times", 1, "strategies against PyTorch's own", timed=True),
     Benchmark(
@@ -218,7 +172,6 @@ BENCHMARKS = (
         timed=True,
         needs=f"{NAMESPACES}, and the extra `quorum`",
     ),
-    Benchmark("speed-train-gpus", "speed.gpu_training:step_times", 2, "gt.train against PyTorch on simulated H100s"),
     Benchmark("overview", "figures.overview:picture", 1, "the picture of the README"),
     Benchmark("strategy-map", "figures.strategy_map:picture", 2, "the winner by bandwidth and model size"),
     Benchmark("bandwidth-figure", "figures.bandwidth:picture", 1, "the time to a target against bandwidth"),

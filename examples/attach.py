@@ -1,13 +1,9 @@
 """Distribute an existing training loop with one call to `attach`.
 
-Runs under torchrun, on this machine with a summary, under a virtual clock, and alone:
+Run it under torchrun, or as a single process:
 
-    torchrun --nproc-per-node 2 examples/attach.py
-    geartrain run --workers 2 examples/attach.py --clip 1 --accumulate 2
-    geartrain simulate --workers 2 --cluster ethernet-1g examples/attach.py --autocast
-    python examples/attach.py
-
-attach.out has the default output for two workers, which is the same on every engine.
+    torchrun --nproc-per-node 2 examples/attach.py --clip 1 --accumulate 2
+    python examples/attach.py --autocast
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""geartrain: one training strategy, written once, on any cluster: real, emulated or simulated.
+"""Train PyTorch models faster on the machines that you have.
 
 The public names are listed in `__init__.pyi` and imported on first use, so `import geartrain` does not load PyTorch.
 """

@@ -47,7 +47,6 @@ def test_planner_works_without_pytorch(workdir):
 @pytest.mark.parametrize("python", [PYTHON_VERSIONS[0], PYTHON_VERSIONS[-1]])
 def test_commands_work_with_the_newest_dependencies(python, workdir):
     install(python)
-    (workdir / "examples").symlink_to(ROOT / "examples")
 
     predicted = run("predict --workload gpt3-1.3b:num_layers=1,seq_len=24 --gpu h100 --workers 2")
     assert predicted["predictions"][0]["fits"]
@@ -56,9 +55,3 @@ def test_commands_work_with_the_newest_dependencies(python, workdir):
     real = run(f"{training} --out real")
     simulated = run(f"{training} --out simulated --engine simulated --cluster ethernet-1g")
     assert simulated["losses"] == pytest.approx(real["losses"], rel=1e-4)
-
-    script = run("simulate --gpu h100 --workers 1 --shapes-only examples/slow_kernels.py")
-    assert script["memory"]["verdict"] == "fits"
-
-    checked = run("check --workers 2 examples/silent_bugs.py", exit_code=1)
-    assert {finding["rule"] for finding in checked["findings"]} == {"gradient-mismatch", "no-reshuffle"}

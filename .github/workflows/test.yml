@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      # The tests read Debian's datasets. Slurm, the emulator and the sandbox need root and namespaces.
+      # The tests read Debian's datasets. Slurm and the emulator need root and namespaces.
       image: debian:12
       options: --privileged --init --shm-size 2g
       volumes:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import statistics
-import tempfile
 from collections.abc import Callable
 from functools import partial
 from itertools import cycle, islice, product
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from geartrain.user_scripts.ranks.run import simulate_script
 
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
@@ -34,22 +31,6 @@ from geartrain.training.trainer import Trainer
 BATCH = 32
 STRATEGIES = ("ddp", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
 CLUSTER = load_cluster("ethernet-10g")
-
-SCRIPT = """
-import sys
-import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
-from geartrain.tasks.digits import Digits
-
-dist.init_process_group("gloo")
-rank, size, task = dist.get_rank(), dist.get_world_size(), Digits()
-model = DistributedDataParallel(task.build_model(0))
-optimizer, batches = task.build_optimizer(model), task.batches(rank, size, {batch} * size, 0)
-for _ in range(int(sys.argv[1])):
-    optimizer.zero_grad()
-    task.batch_loss(model, batches.take()).backward()
-    optimizer.step()
-"""
 
 
 def train_plain_loops(workers: int, steps: int) -> None:
@@ -81,15 +62,11 @@ def training_overhead(quick: bool) -> Outputs:
         SimulatedEngine(DEFAULT_COMPUTE).run(trainer, CLUSTER, workers=workers)
 
     yield Header(f"`digits` on {workers} simulated workers", "CPU time / that of plain loops (target: 1.3)")
-    with tempfile.TemporaryDirectory() as folder:
-        script = Path(folder, "train.py")
-        script.write_text(SCRIPT.format(batch=BATCH))
-        runs = {f"`{text}`": partial(simulate_strategy, text) for text in STRATEGIES[: 1 if quick else None]}
-        runs["a script with DDP"] = lambda steps: simulate_script(str(script), [str(steps)], CLUSTER, workers)
-        plain = partial(train_plain_loops, workers)
-        for label, run in runs.items():
-            ratios = [marginal_cpu_seconds(run, steps) / marginal_cpu_seconds(plain, steps) for _ in range(rounds)]
-            yield label, f"{statistics.median(ratios):.2f}"
+    plain = partial(train_plain_loops, workers)
+    for strategy in STRATEGIES[:1] if quick else STRATEGIES:
+        simulated = partial(simulate_strategy, strategy)
+        ratios = [marginal_cpu_seconds(simulated, steps) / marginal_cpu_seconds(plain, steps) for _ in range(rounds)]
+        yield f"`{strategy}`", f"{statistics.median(ratios):.2f}"
 
 
 # Each of the following functions traces its models, and returns the work to time.

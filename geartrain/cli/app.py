@@ -58,7 +58,7 @@ def make_app(words: Collection[str]) -> typer.Typer:
         pretty_exceptions_enable=False,
         rich_markup_mode=None,
         context_settings={"help_option_names": ["-h", "--help"]},
-        help="Train a PyTorch model soonest on the machines that you have.",
+        help="Train PyTorch models faster on the machines that you have.",
         epilog="`geartrain COMMAND --help` shows the options of a command, with examples.",
     )
     app.callback(invoke_without_command=True)(_print_version_or_help)

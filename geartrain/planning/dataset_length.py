@@ -88,8 +88,11 @@ def measure_dataset(
     elif tokenizer.chat_template is None:
         tokenizer.chat_template = _GENERIC_CHAT_TEMPLATE
     documents, reader_notes = load_documents(data, tokenizer, seq_len)
-    simulate = job.simulate_command()
-    warnings += [f"{note}. For DPO, run\n{simulate}" if note == PREFERENCE_NOTE else note for note in reader_notes]
+    for note in reader_notes:
+        if note == PREFERENCE_NOTE:
+            warnings.append(f"{note}; DPO needs more time and memory than this plan")
+        else:
+            warnings.append(note)
 
     lengths = [len(document) for document in documents]
     source = find_model_source(resolved)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -26,6 +25,11 @@ _OPTIMIZER_BY_TRAINER_NAME = {
     **dict.fromkeys(("adamw_torch", "adamw_torch_fused"), "adamw"),
     **dict.fromkeys(("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit"), "adamw8bit"),
 }
+
+
+def custom_task_advice() -> str:
+    """Return how to predict a job that the built-in workloads do not cover."""
+    return f"To predict another model or loss, write a geartrain.Task and pass {Option('task', 'FILE.py:NAME')}."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,20 +126,9 @@ class JobConfig:
         """`framework` with its options as values."""
         return None if self.framework is None else arguments.resolve_framework(self.framework)
 
-    def simulate_command(self) -> str:
-        """Return the command that runs the user's own program on the first of the job's GPUs."""
-        gpu = self.gpu.split(",")[0] if isinstance(self.gpu, str) and self.gpu != "all" else "h100"
-        gpu, count = arguments.split_gpu_count(gpu)
-        count = count or arguments.resolve_worker_counts(self.workers or 1)[0]
-        name = self.workload if isinstance(self.workload, str) else ""
-        program = [name if name.endswith((".py", ".sh")) else "YOUR_SCRIPT.py"]
-        if name.endswith((".yaml", ".yml")):
-            program = ["--", "YOUR_TRAINER", "train", name]
-        return f"geartrain simulate --shapes-only --gpu {shlex.join([f'{count}x{gpu}', *program])}"
-
     @contextmanager
-    def suggesting_simulation(self) -> Iterator[None]:
-        """Add the `simulate` command to errors about a model, a method or a trainer that cannot be predicted."""
+    def explaining_errors(self) -> Iterator[None]:
+        """Add advice to errors about a model, a method or a trainer that cannot be predicted."""
         try:
             yield
         except (UnknownNameError, TaskError) as error:
@@ -147,5 +140,5 @@ class JobConfig:
                 ) from None
             is_other_mistake = getattr(error, "kind", "").startswith(("device", "cluster", "option", "strategy"))
             if self.workload is not None and not is_other_mistake:
-                error.add_note(f"  For any other model, method or trainer, run:\n  {self.simulate_command()}")
+                error.add_note(f"  {custom_task_advice()}")
             raise

@@ -96,7 +96,7 @@ def find_best_plan(given: PlanJob) -> PlanResult:
     """Return what `plan` does for the arguments in `given`."""
     with collect_garbage_less_often(_GC_THRESHOLD), status_reporter(given.progress) as report_status:
         single_pcie_servers = given.gpu in (None, "all")
-        with given.suggesting_simulation():
+        with given.explaining_errors():
             limits = given.limits
             length = given.length
             hardware = _resolve_hardware(given)

@@ -57,10 +57,6 @@ def train_guide(runner):
     assert_written("merged.pt", "runs/digits-best/best-model/model.safetensors")
 
 
-def check_guide(runner):
-    runner.variables["test_training"]()
-
-
 def strategy_guide(runner):
     assert_written("runs/slowmo/report.html")
     parts = {"codec": "powers.py:PowersOfTwo", "aggregator": "trimmed.py:TrimmedMean"}
@@ -112,7 +108,6 @@ CLAIMS = {
     "research/bandwidth.md": bandwidth_guide,
     "start/plan.md": plan_tutorial,
     "train/tasks.md": train_guide,
-    "job/trains-wrongly.md": check_guide,
     "research/write-a-strategy.md": strategy_guide,
     "job/out-of-memory.md": does_not_fit_guide,
     "train/special-models.md": specialized_task_guide,

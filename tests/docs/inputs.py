@@ -1,7 +1,6 @@
-"""Provides what a page expects its reader to have, such as a dataset or a script."""
+"""Provides what a page expects its reader to have, such as a dataset or a model."""
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -40,10 +39,6 @@ def models_and_texts(request):
     Path("chats.jsonl").write_text(f"{json.dumps({'messages': messages})}\n" * 40)
 
 
-def training_script(request):
-    shutil.copy("examples/ddp.py", "train.py")
-
-
 def graph_library_and_libsvm_files(request):
     import_graph_library()  # a plain import warns, which fails a test
     for name in ("train.svm", "test.svm"):
@@ -56,8 +51,6 @@ def profiler_trace(request):
 
 INPUTS = {
     "train/tasks.md": models_and_texts,
-    "job/trains-wrongly.md": training_script,
-    "job/slow.md": training_script,
     "train/special-models.md": graph_library_and_libsvm_files,
     "explanation/time.md": profiler_trace,
 }

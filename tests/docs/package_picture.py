@@ -6,37 +6,31 @@ from tests.docs.pages import DOCS, ROOT
 
 PATH = DOCS / "images/packages.svg"
 
-PARTS = "the parts"
-COLORS = {
-    PARTS: "#f3e4f5",
-    "entry": "#e3ecfa",
-    "jobs and results": "#e2f3e6",
-    "training": "#fdeedb",
-    "base": "#ececf0",
-}
+TOOLS = "tools"
+LIBRARY = "the training library"
+COLORS = {TOOLS: "#e3ecfa", LIBRARY: "#fdeedb"}
 PACKAGES = {
-    "papers": (PARTS, "reproduce: one folder for each paper"),
-    "planning": (PARTS, "plan and predict"),
-    "user_scripts": (PARTS, "simulate, check and run"),
-    "cli": ("entry", "the command line"),
-    "integrations": ("entry", "Lightning, Transformers"),
-    "run": ("jobs and results", "train and compare"),
-    "prediction": ("jobs and results", "the cost of one run"),
-    "results": ("jobs and results", "verdicts and reports"),
-    "calibration": ("jobs and results", "calibrate and doctor: measuring real machines"),
-    "display": ("jobs and results", "tables, charts and pages"),
-    "engines": ("training", "where ranks run"),
-    "strategies": ("training", "what ranks do"),
-    "distributed": ("training", "collectives, compression, servers, model parallelism"),
-    "models": ("training", "built-in models and tasks, and their traces"),
-    "training": ("training", "Task, Strategy, Context, the step, checkpoints"),
-    "perf": ("base", "clusters, workloads and cost models"),
-    "common": ("base", "errors, units, files, private PyTorch APIs"),
+    "papers": (TOOLS, "reproduce: one folder for each paper"),
+    "planning": (TOOLS, "plan, predict and sweeps"),
+    "cli": (TOOLS, "the command line"),
+    "tuning": (TOOLS, "compare, search, auto and the layout search"),
+    "reports": (TOOLS, "figures and HTML"),
+    "simulator": (TOOLS, "clusters, cost models, simulated and emulated engines"),
+    "integrations": (LIBRARY, "Lightning and Transformers"),
+    "train": (LIBRARY, "trains a task"),
+    "attach": (LIBRARY, "distributes your own loop"),
+    "run": (LIBRARY, "options, setup and execution of one run"),
+    "tasks": (LIBRARY, "built-in models and datasets"),
+    "strategies": (LIBRARY, "DDP, local SGD, gossip, servers, model parallelism"),
+    "runtime": (LIBRARY, "launchers, the real engine and elastic jobs"),
+    "comm": (LIBRARY, "codecs, exchanges and collectives"),
+    "training": (LIBRARY, "Task, Strategy, the loop, checkpoints and results"),
+    "common": (LIBRARY, "errors, units, files and private PyTorch APIs"),
 }
 """The group and the caption of each package."""
 
 WIDTH = 460
-LEFT = 52
+LEFT = 32
 ROW_HEIGHT = 48
 GAP = 6
 
@@ -71,17 +65,14 @@ def draw() -> str:
                 f'<text x="{middle}" y="{top + 17}" font-weight="bold">{package}</text>',
                 f'<text x="{middle}" y="{top + 35}">{caption}</text>',
             ]
-    for group, rows in centers.items():
-        if group != PARTS:
-            lines.append(_vertical_label(group, 42, (rows[0] + rows[-1]) // 2, "normal"))
-    border = centers[PARTS][-1] + ROW_HEIGHT // 2
+    border = centers[TOOLS][-1] + ROW_HEIGHT // 2
     lines += [
         f'<line x1="0" y1="{border}" x2="{WIDTH}" y2="{border}" stroke="#1c1e24" stroke-width="2"/>',
-        _vertical_label(PARTS, 20, border // 2, "bold"),
-        _vertical_label("the core", 20, (border + height) // 2, "bold"),
+        _vertical_label(TOOLS, 20, border // 2),
+        _vertical_label(LIBRARY, 20, (border + height) // 2),
     ]
     return "\n".join([*lines, "</svg>\n"])
 
 
-def _vertical_label(text: str, x: int, y: int, weight: str) -> str:
-    return f'<text transform="translate({x} {y}) rotate(-90)" font-weight="{weight}">{text}</text>'
+def _vertical_label(text: str, x: int, y: int) -> str:
+    return f'<text transform="translate({x} {y}) rotate(-90)" font-weight="bold">{text}</text>'

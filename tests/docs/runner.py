@@ -15,7 +15,7 @@ from tests.docs.pages import ROOT, Example, path_of
 from tests.runtime.launch.launching import free_port
 
 DOES_NOT_FIT = "# does not fit"
-_SHOWN_FAILURE = re.compile(r"^([A-Z][a-z]+[A-Z]\w+: |\d+ errors?, |Does not fit|No run finished)", re.MULTILINE)
+_SHOWN_FAILURE = re.compile(r"^([A-Z][a-z]+[A-Z]\w+: |Does not fit|No run finished)", re.MULTILINE)
 """The name of an exception, or a negative verdict."""
 
 

@@ -32,11 +32,9 @@ EXCEPTIONS = [
     (
         "README.md",
         ("RUST_LOG=warn torchft_lighthouse", "geartrain train --task my_task.py:task"),
-        "needs several hosts; tests/faults/test_quorum.py starts such jobs",
+        "needs several nodes; tests/faults/test_quorum.py starts such jobs",
     ),
     ("start/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
-    ("reference/rules/index.md", "rule_setup.py", "test_rule_pages.py runs it with each rule's example"),
-    ("start/plan.md", "geartrain simulate", "tests/planning/emit/test_simulated_plans.py runs it on fewer layers"),
     ("start/plan.md", "sh ", "needs a GPU; tests/planning/test_job.py trains a tiny model with its script"),
     (
         "train/clusters.md",
@@ -50,7 +48,7 @@ EXCEPTIONS = [
             "on_ray.py",
             "elastic_ray.py",
         ),
-        "tests/runtime/launch/test_cluster_page.py runs it on several hosts",
+        "tests/runtime/launch/test_cluster_page.py runs it on several nodes",
     ),
     (
         "research/compare.md",
@@ -59,7 +57,7 @@ EXCEPTIONS = [
     ),
     ("research/federated.md", "flower_clients.py", "downloads MNIST; test_federated_page.py runs it on other images"),
     ("train/item-encoders.md", "pretrained_text.py", "downloads a model; test_item_encoder.py loads one from a folder"),
-    ("train/quorum.md", "", "needs several hosts; tests/faults/test_quorum.py starts such jobs"),
+    ("train/quorum.md", "", "needs several nodes; tests/faults/test_quorum.py starts such jobs"),
     ("train/clusters.md", "slow_link.sh", "tests/run/test_slow_link.py runs it, and counts its bytes"),
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),
 ]
@@ -72,15 +70,11 @@ EXTENDED_PAGES = [
     "research/notebooks.md",
     "research/write-a-strategy.md",
     "research/lesson.md",
-    "start/simulate.md",
-    "job/stuck.md",
 ]
 """All other pages run in `make soak`."""
 
 
 def is_exception(page, example):
-    if example.kind == "command" and " your_" in example.source:  # the reader's own script or config
-        return True
     return any(page == listed and example.name.startswith(start) for listed, start, _ in EXCEPTIONS)
 
 
@@ -108,7 +102,7 @@ def reader_folder(workdir, monkeypatch):
     monkeypatch.syspath_prepend(workdir)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     torch.manual_seed(0)
-    # Filling fresh memory, which the other tests ask for, is one more operation that the clock would charge.
+    # Filling fresh memory, which the other tests ask for, is one more operation that the simulated clock would count.
     torch.use_deterministic_algorithms(False)
     yield
     torch.use_deterministic_algorithms(True)

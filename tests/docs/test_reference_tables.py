@@ -1,12 +1,10 @@
-"""The tables of job options, frameworks, presets and rules follow the code. GEARTRAIN_REWRITE_DOCS=1 writes them."""
+"""The tables of job options, frameworks and presets follow the code. GEARTRAIN_REWRITE_DOCS=1 writes them."""
 
 import dataclasses
 import os
 
 import pytest
 import typer
-from geartrain.user_scripts.check.checker import _RULES_WITHOUT_VALUES
-from geartrain.user_scripts.records.findings import FINDING_RULES
 
 import geartrain as gt
 from geartrain.cli.app import app
@@ -35,18 +33,9 @@ def presets():
     return markdown_table(("workload", "parameters", "source"), rows)
 
 
-def rules():
-    rows = []
-    for rule in FINDING_RULES:
-        summary = PAGES[f"reference/rules/{rule}.md"].split("\n\n")[1]
-        rows.append((f"[`{rule}`]({rule}.md)", summary, "no" if rule in _RULES_WITHOUT_VALUES else "yes"))
-    return markdown_table(("rule", "what it finds", "needs values"), rows)
-
-
 TABLES = {
     "reference/job.md": (job_options, frameworks),
     "reference/workloads.md": (presets,),
-    "reference/rules/index.md": (rules,),
 }
 
 

@@ -187,11 +187,11 @@ def test_faster_device_is_not_promised_to_a_step_that_waits_for_the_host():
 @pytest.mark.parametrize(
     "words", ["gpt2 --dpo", "gpt2:tuning=grpo", "gpt2 --framework verl", "axolotl.yaml", "train.py", "./unet"]
 )
-def test_other_jobs_are_sent_to_simulate(command, words, workdir, capsys):
+def test_unsupported_jobs_are_advised_to_use_a_task(command, words, workdir, capsys):
     (workdir / "unet").mkdir()
     (workdir / "unet/config.json").write_text('{"_class_name": "UNet2DConditionModel"}')
     code, output = run([command, *words.split(), "--gpu", "2xl40s"], capsys)
-    assert code == 2 and "geartrain simulate --shapes-only --gpu 2xl40s " in unwrapped(output.err)
+    assert code == 2 and "--task FILE.py:NAME" in unwrapped(output.err)
 
 
 @pytest.mark.parametrize(

@@ -45,4 +45,4 @@ def test_tight_memory_and_omitted_parts_are_conditions():
     result = gt.plan(**TEXT | {"workload": workload, "gpu": "5090"}, fused_loss=False)
     tight, omitted = result.warnings
     assert result.job.is_memory_tight and "GiB" in tight
-    assert "the image encoder" in omitted and "geartrain simulate" in omitted
+    assert "the image encoder" in omitted

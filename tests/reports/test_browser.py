@@ -11,7 +11,6 @@ import subprocess
 from base64 import b64encode
 from hashlib import sha256
 from html import unescape
-from pathlib import Path
 
 import pytest
 
@@ -154,15 +153,13 @@ def test_report_prints_to_pdf(folder, tmp_path):
 
 
 @pytest.mark.timeout(240)
-def test_plan_script_and_combined_pages_fit_desktop_and_phone(tmp_path):
+def test_plan_and_combined_pages_fit_desktop_and_phone(tmp_path):
     plan = gt.plan(workload="llama3-8b:num_layers=2,seq_len=256", gpu="h100", workers=[1, 2], batch=2, tokens="1B")
     results = {"<b>Train": gt.train("digits", steps=2, engine="simulated", cluster="ethernet-1g"), "Plan": plan}
     pages = {
         plan.report(tmp_path / "plan.html"): [],
         gt.combine_reports(results, tmp_path / "both.html"): ["1. <b>Train", "2. Plan"],
     }
-    script = Path(__file__).parents[2] / "examples/slow_step.py"
-    pages[gt.simulate(script, gpu="2xa100", steps=3).report(tmp_path / "script.html")] = []
     for page, headings in pages.items():
         for width in (1280, 375):
             seen = run_probe(page, LAYOUT_PROBE, width, tmp_path)

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Callable, Collection
 from typing import Annotated, Any, cast
 
 import typer
 
-import geartrain
 from geartrain.cli.command import Command
 from geartrain.cli.flags import ComputeModelFlag, reject_flags
 from geartrain.cli.world_sizes import parse_worker_counts
@@ -51,13 +49,16 @@ _JOB_FLAGS = {
 
 
 class JobCommand(Command):
-    """A command that takes a job, and answers the flag of a method that it cannot predict with a `simulate` command."""
+    """A command that takes a job, and explains why it has no flags for DPO and similar methods."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        if {"--dpo", "--grpo", "--ppo", "--kto", "--orpo"} & set(args):
-            gpu = re.search(r"--gpu[ =](\S+)", " ".join(args))
-            simulate = geartrain.JobConfig(gpu=gpu[1] if gpu else None).simulate_command()
-            raise ConfigurationError("for the time, memory and cost of this method, run\n  {}", simulate)
+        for flag in ("--dpo", "--grpo", "--ppo", "--kto", "--orpo"):
+            if flag in args:
+                from geartrain.planning.job import custom_task_advice  # too slow to import for --help
+
+                raise ConfigurationError(
+                    "{} is not supported: built-in workloads use supervised training\n  {}", flag, custom_task_advice()
+                )
         return super().parse_args(ctx, args)
 
 

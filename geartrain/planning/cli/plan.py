@@ -157,17 +157,11 @@ def _write_plan_files(result: PlanResult, out: Path, overwrite: bool) -> None:
     print_notes(f"\nWrote {', '.join(['plan.html', *result.config_files])} to {out}")
     start = shlex.join(["sh", str(out / "train.sh")])
     if "train.py" in result.config_files:
-        request = result.plan.request
-        hardware = (
-            f"--gpu {result.plan.best.ranks}x{request.gpu}"
-            if request.gpu
-            else f"--cluster {shlex.quote(result.names.cluster)}"
-        )
         print_notes(
             f"Start it, with {', '.join(required_packages(result.job))} installed:",
             f"  {start}" if result.names.data else f"  {start} --data FILE",
-            "Or try it without GPUs, weights or data:",
-            f"  geartrain simulate --shapes-only {hardware} -- {start} --dry-run",
+            "To test it on your GPUs first, with random weights and tokens:",
+            f"  {start} --dry-run",
         )
     elif result.config_files:
         print_notes(f"Start it with `{start}`. Its first lines say what to add.")

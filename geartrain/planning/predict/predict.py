@@ -71,7 +71,7 @@ def predict(job: PredictOptions) -> Predictions:
         >>> two.verdict, four.efficiency < two.efficiency
         ('fits', True)
     """
-    with job.suggesting_simulation():
+    with job.explaining_errors():
         specs = build_prediction_specs(job)
     with make_progress(job.progress or False, len(specs)) as reporter:
         return predict_all(specs, simulated=job.simulate, progress=reporter)

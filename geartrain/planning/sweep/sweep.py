@@ -63,7 +63,7 @@ def sweep(options: _SweepOptions) -> Sweep:
     """
     axes = [parse_sweep_axis(text) for text in _format_sweep_axes(options.vary)]
     _check_axes(axes, options)
-    with options.suggesting_simulation():
+    with options.explaining_errors():
         jobs = _job_for_each_strategy(options, axes)
     with make_progress(options.progress, _num_points(axes)) as bar:
         predict_fn = predict_by_simulation if options.simulate else predict

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
-from geartrain.simulator.cluster.device import find_device_preset
 from geartrain.simulator.prediction.error_range import ErrorRange, has_experts
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.workload.spec import LoRASettings, Workload
@@ -80,11 +79,8 @@ def list_caveats(spec: RunSpec) -> list[str]:
         operators = ", ".join(spec.workload.unmodeled_ops)
         caveats.append(f"no cost formula for {operators}; counted as one pass over their tensors")
     if spec.workload.recipe.omitted_part:
-        gpu = find_device_preset(spec.cluster.nodes[0].device.name) or "h100"
-        caveats.append(
-            f"predicted without {spec.workload.recipe.omitted_part}; to include that, run\n"
-            f"geartrain simulate --shapes-only --gpu {spec.ranks}x{gpu} YOUR_SCRIPT.py"
-        )
+        omitted = spec.workload.recipe.omitted_part
+        caveats.append(f"predicted without {omitted}; a job that uses it needs more time and memory")
     if spec.workload.sparse_gradient_modules and not spec.strategy.cost_includes_sparse_gradients:
         caveats.append(
             "only table_wise models sparse gradients; others count them as dense, and only ddp sends them sparse"

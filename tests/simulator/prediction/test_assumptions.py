@@ -153,8 +153,7 @@ SPARSE = toy_setup.workload(sparse_gradient_modules=("table",))
     [
         (language_model(), {}, None),
         (toy_setup.workload(unmodeled_ops=("a.b", "c.d")), {}, "a.b, c.d"),
-        (language_model(omitted_part="its encoder"), {}, "4xh100"),
-        (language_model(omitted_part="its encoder"), {"cluster": cluster(name="L40S"), "ranks": 2}, "2xl40s"),
+        (language_model(omitted_part="its encoder"), {}, "its encoder"),
         (SPARSE, {}, "sparse gradients"),
         (SPARSE, {"strategy": "table_wise"}, None),
         (with_last_layer(language_model(lora=QLORA), **EXPERTS), {}, "quantize_experts"),
