@@ -155,12 +155,12 @@ BENCHMARKS = (
         "switchml", "speed.switchml:all_reduce", 2, "an emulated switch against rings", timed=True, needs=NAMESPACES
     ),
     Benchmark("speed-checkpoint", "speed.checkpoints:stalls", 1.5, "background against blocking saves", timed=True),
-    Benchmark("chaos", "faults.chaos:recovery", 40, "100 random faults on three hosts", timed=True, needs=NAMESPACES),
+    Benchmark("chaos", "faults.chaos:recovery", 40, "100 random faults on three nodes", timed=True, needs=NAMESPACES),
     Benchmark(
         "quorum-chaos",
         "faults.quorum_chaos:survival",
         6,
-        "100 random faults of hosts in a quorum",
+        "100 random faults of nodes in a quorum",
         timed=True,
         needs=f"{NAMESPACES}, and the extra `quorum`",
     ),

@@ -1,7 +1,7 @@
-"""Find the fastest way to train a model on four hosts, lose one of them, try Gear, plan a job, and write one report.
+"""Find the fastest way to train a model on four nodes, lose one of them, try Gear, plan a job, and write one report.
 
 `make demo` runs this in about a minute on two cores. It needs no GPU and downloads nothing. All training is real, and
-the hosts and their clock are simulated.
+the nodes and their clock are simulated.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ TASK = f"{EXAMPLES / 'my_task.py'}:task"
 CLUSTER = load_cluster(EXAMPLES / "cluster.toml")
 WIDTH = 80
 
-SEARCH = "Find the fastest method for four hosts with links of 50 Mbit/s"
-FAULT = "Train the winner while one of the hosts dies"
+SEARCH = "Find the fastest method for four nodes with links of 50 Mbit/s"
+FAULT = "Train the winner while one of the nodes dies"
 GEAR = "Train a recommender with cached_gear, our reading of Gear Training"
 PLAN = "Plan fine-tuning Llama 3 8B on rented GPUs"
 
@@ -34,7 +34,7 @@ def find_method() -> gt.SearchResult:
 
 
 def train_with_fault(search: gt.SearchResult) -> gt.RunResult:
-    death = {"at": "50 ms", "node": "host-3", "action": "dies"}
+    death = {"at": "50 ms", "node": "node-3", "action": "dies"}
     recovery = {"detect": "5 s"}  # as a lighthouse does
     cluster = gt.Cluster.model_validate({**dict(CLUSTER), "events": [death], "recovery": recovery})
     options = search.train_options()
@@ -63,7 +63,7 @@ def summarize(search: gt.SearchResult, fault: gt.RunResult, gear: gt.RunResult) 
     encoded = gear.strategy_metrics["items_encoded"]
     return [
         search.headline(),
-        f"With {len(fault.lost_workers)} of {fault.workers} hosts lost, the others reach a loss of {fault.metric:.2f}.",
+        f"With {len(fault.lost_workers)} of {fault.workers} nodes lost, the others reach a loss of {fault.metric:.2f}.",
         f"cached_gear encodes {encoded[1]:.0f} items in its first step, and {encoded[gear.steps]:.0f} in its last, "
         "when it finds the others in its cache. That costs some quality.",
     ]

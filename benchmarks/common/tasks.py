@@ -54,19 +54,19 @@ def emulated_star(link: LinkSpec) -> Cluster:
 class DigitsWithLR(Digits):
     """The digits task with a configurable learning rate."""
 
-    rate: float = 0.05
+    lr: float = 0.05
     momentum: float = 0.9
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=self.momentum)
+        return torch.optim.SGD(model.parameters(), lr=self.lr, momentum=self.momentum)
 
 
 class SmallCharacters(CharacterLMTask):
     """Next-byte prediction on source code, with a two-layer GPT-2 of hidden size 64."""
 
-    def __init__(self, rate: float) -> None:
+    def __init__(self, lr: float) -> None:
         super().__init__()
-        self.rate = rate
+        self.lr = lr
 
     def split_points(self) -> tuple[str, ...]:
         return "embedding", "block0", "block1", "norm", "head"
@@ -86,7 +86,7 @@ class SmallCharacters(CharacterLMTask):
             )
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(model.parameters(), lr=self.rate, betas=(0.9, 0.95), weight_decay=0.1, foreach=True)
+        return torch.optim.AdamW(model.parameters(), lr=self.lr, betas=(0.9, 0.95), weight_decay=0.1, foreach=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,10 +95,10 @@ class DigitsMLP(Digits):
 
     Args:
         hidden_size: width of the only hidden layer; 75 * hidden_size + 10 parameters.
-        rate: learning rate.
+        lr: learning rate.
     """
 
-    rate: float = 0.1
+    lr: float = 0.1
 
     def build_model(self, seed: int) -> nn.Module:
         with fork_rng(seed):
@@ -106,7 +106,7 @@ class DigitsMLP(Digits):
             return nn.Sequential(hidden, nn.Linear(self.hidden_size, 10))
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        return torch.optim.SGD(model.parameters(), lr=self.rate)
+        return torch.optim.SGD(model.parameters(), lr=self.lr)
 
     def split_points(self) -> tuple[str, ...]:
         return "0", "1"

@@ -171,7 +171,7 @@ def auto_against_search(quick: bool) -> Outputs:
         found = saved(f"{name}-{cluster}-same-batch", partial(run_search, model, cluster, model.batch, quick), quick)
         (ddp,) = [row for row in found["finalists"] if row["strategy"] == "ddp"]
         (winner,) = [row for row in found["finalists"] if row["winner"]]
-        # Its user has tuned the rate for ddp.
+        # Its user has tuned the learning rate for ddp.
         setting = {"strategy": "auto", "batch": model.batch, "lr_scale": ddp["lr_scale"]}
         setting["evaluate_every"] = found["evaluate_every"]
         measure = partial(mean_time, model, cluster, setting, SEARCH_SEEDS, MAX_STEPS)

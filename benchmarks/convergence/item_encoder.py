@@ -1,7 +1,7 @@
 """`cached_gear` against DDP and a frozen encoder, on real processes, for a recommender with a pretrained MiniLM.
 
-Every training has two cores and the same seconds. Each method tries the same rates and batch sizes on seed 0, and its
-best setting is trained on three other seeds. `cached_gear` keeps its default options.
+Every training has two cores and the same seconds. Each method tries the same learning rates and batch sizes on
+seed 0, and its best setting is trained on three other seeds. `cached_gear` keeps its default options.
 
 The job, the grid and the targets were fixed before the first full run, from pilots of exact training and of the frozen
 encoder. Finished trainings are saved in build/, so an interrupted benchmark continues. That file knows nothing of the
@@ -188,7 +188,7 @@ def saved_or_trained(setting: Setting) -> Curve:
 
 
 def tune(method: str, run: Callable[[Setting], Curve]) -> dict[tuple[int, float], float]:
-    """Return the best recall by batch size and rate: all rates at one batch size, then the others at the best rate."""
+    """Return the best recall by batch size and learning rate. The learning rate is tuned first, at one batch size."""
     recalls = {}
 
     def try_setting(batch: int, lr_scale: float) -> None:

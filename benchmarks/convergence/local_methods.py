@@ -53,5 +53,5 @@ def gaps_to_ddp(quick: bool) -> Outputs:
             lr_scale=variant.lr_scale,
         )
         local = train(setup, save=not quick).metric
-        exact = train(replace(setup, strategy="ddp", workers=1), save=not quick).metric  # the same weights, sooner
+        exact = train(replace(setup, strategy="ddp", workers=1), save=not quick).metric  # the same weights, faster
         yield variant.change, f"`{variant.strategy}`", f"{local:.2f}", f"{exact:.2f}", f"{local - exact:+.2f}"

@@ -175,7 +175,7 @@ class Experiment:
             tried[lr_scale] = run
             if math.isnan(run.metric):
                 return math.inf, math.inf
-            if run.steps_to_target < math.inf:  # a rate that needs more steps cannot win
+            if run.steps_to_target < math.inf:  # a learning rate that needs more steps cannot win
                 step_limit = min(step_limit, EVALUATE_EVERY * math.ceil(run.steps_to_target / EVALUATE_EVERY))
             return run.steps_to_target, run.metric if problem.lower_is_better else -run.metric
 

@@ -1,1 +1,1 @@
-"""Trainings on three hosts that suffer random faults."""
+"""Trainings on three nodes that suffer random faults."""

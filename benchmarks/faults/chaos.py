@@ -1,4 +1,4 @@
-"""The chaos test: `geartrain train` under torchrun on three hosts in network namespaces suffers random faults."""
+"""The chaos test: `geartrain train` under torchrun on three nodes in network namespaces suffers random faults."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OUTCOMES_FILE = "outcomes.jsonl"
 def find_unshare_command() -> list[str] | None:
     """Return the prefix that gives a command its own namespaces, or None if this user cannot create them.
 
-    When that command ends, the kernel removes the hosts, their disks and all their processes.
+    When that command ends, the kernel removes the nodes, their disks and all their processes.
     """
     if shutil.which("unshare") is None:
         return None
@@ -38,7 +38,7 @@ def run_faults(plan: Mapping[str, Sequence[Fault]], logs: Path, timeout: float =
     """Inject each strategy's faults into its trainings, and yield their outcomes as they are known.
 
     Args:
-        logs: A new folder. It receives the output of the hosts, and a line in `OUTCOMES_FILE` after each fault.
+        logs: A new folder. It receives the output of the nodes, and a line in `OUTCOMES_FILE` after each fault.
         timeout: Seconds for the option `--timeout`.
     """
     unshare = find_unshare_command()

@@ -1,7 +1,7 @@
-"""Plays a cluster's scheduler for the chaos test: starts torchrun on each host, injects a fault, and repairs it.
+"""Plays a cluster's scheduler for the chaos test: starts torchrun on each node, injects a fault, and repairs it.
 
 Each fault hits another `STEPS_PER_FAULT` steps of the same training. All responsive workers must exit by themselves.
-Only then is a frozen or unreachable host killed. An elastic torchrun must then finish the training on its own; any
+Only then is a frozen or unreachable node killed. An elastic torchrun must then finish the training on its own; any
 other is started again.
 
 `chaos.run_faults` starts this program in namespaces of its own. It prints one JSON `Outcome` for each fault.
@@ -24,21 +24,21 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file
 
-from benchmarks.faults.hosts import (
+from benchmarks.faults.nodes import (
     RENDEZVOUS_ADDRESS,
     RENDEZVOUS_PORT,
     Disk,
-    Host,
-    create_hosts,
+    Node,
+    create_nodes,
     preload_modules,
     reap,
     send_signal,
 )
-from benchmarks.faults.plan import CHECKPOINT_EVERY, NUM_HOSTS, STEPS_PER_FAULT, Fault, Outcome, is_exact
+from benchmarks.faults.plan import CHECKPOINT_EVERY, NUM_NODES, STEPS_PER_FAULT, Fault, Outcome, is_exact
 
 TASK = f"{Path(__file__).with_name('task.py')}:task"
 HANG_SECONDS = 60.0
-"""A host hangs after the timeout and these seconds without a new step. PyTorch's timeouts are 5 minutes or more."""
+"""A node hangs after the timeout and these seconds without a new step. PyTorch's timeouts are 5 minutes or more."""
 
 _RESIZED_TOLERANCE = 1e-5  # another number of workers adds the gradients in another order
 _RENDEZVOUS_OPTIONS = "is_host=false,last_call_timeout=3,keep_alive_interval=2,keep_alive_max_attempt=4"
@@ -47,7 +47,7 @@ _SIGNALS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP, "pre-emption": sig
 
 @dataclass(frozen=True)
 class LoggedStep:
-    host: str
+    node: str
     step: int
     time: float
 
@@ -57,14 +57,14 @@ class Training:
 
     Args:
         timeout: Seconds for the option `--timeout`.
-        logs: Receives a folder for each fault, with the hosts' output.
+        logs: Receives a folder for each fault, with the nodes' output.
         elastic: See `Fault`.
     """
 
     def __init__(
-        self, hosts: Sequence[Host], disk: Disk, strategy: str, timeout: float, logs: Path, elastic: bool = False
+        self, nodes: Sequence[Node], disk: Disk, strategy: str, timeout: float, logs: Path, elastic: bool = False
     ) -> None:
-        self._hosts = hosts
+        self._nodes = nodes
         self._disk = disk
         self._strategy = strategy
         self._timeout = timeout
@@ -81,12 +81,12 @@ class Training:
         self._steps += STEPS_PER_FAULT
         self._open_logs(f"{self._name}-{self._steps}")
         outcome = Outcome(self._strategy, fault)
-        victim = self._hosts[fault.host]
-        others = [host for host in self._hosts if host is not victim]
-        self._start(self._out, others if fault.kind == "join" else self._hosts)
-        if not self._wait_for(lambda: self._has_reached(fault) or self._have_exited(self._hosts)):
+        victim = self._nodes[fault.node]
+        others = [node for node in self._nodes if node is not victim]
+        self._start(self._out, others if fault.kind == "join" else self._nodes)
+        if not self._wait_for(lambda: self._has_reached(fault) or self._have_exited(self._nodes)):
             outcome.problems.append("the training hung before the fault")
-        workers = self._workers(others if fault.kind == "freeze" else self._hosts)
+        workers = self._workers(others if fault.kind == "freeze" else self._nodes)
         time.sleep(fault.delay)
         fault_time = time.monotonic()
         if self._is_finished() or not self._inject(fault):
@@ -95,7 +95,7 @@ class Training:
                 return outcome
             return self.suffer(replace(fault, moment="step"))  # the fault came too late
 
-        if not self._wait_for(lambda: workers.isdisjoint(self._workers(self._hosts)), interval=0.1):
+        if not self._wait_for(lambda: workers.isdisjoint(self._workers(self._nodes)), interval=0.1):
             outcome.problems.append("a worker hangs")
         outcome.seconds_to_end = time.monotonic() - fault_time
         outcome.problems += self._check_errors(fault)
@@ -105,21 +105,21 @@ class Training:
 
         continues = self._elastic and fault.target != "job"
         if continues:
-            self._wait_for(lambda: self._is_finished() or self._have_exited(self._hosts), interval=0.1)
-        # torchrun itself may stay: after the training, it waits five minutes for a host that has died.
-        if not self._wait_for(lambda: not self._workers(self._hosts), interval=0.1):
+            self._wait_for(lambda: self._is_finished() or self._have_exited(self._nodes), interval=0.1)
+        # torchrun itself may stay: after the training, it waits five minutes for a node that has died.
+        if not self._wait_for(lambda: not self._workers(self._nodes), interval=0.1):
             outcome.problems.append("processes are left")
-        if not self._is_finished() and any(host.exit_code == 0 for host in self._hosts):
-            outcome.problems.append("a host exited with 0, but the training is unfinished")
-        self._kill(self._hosts)
+        if not self._is_finished() and any(node.exit_code == 0 for node in self._nodes):
+            outcome.problems.append("a node exited with 0, but the training is unfinished")
+        self._kill(self._nodes)
         if not self._is_finished():
             if continues:
-                outcome.problems.append("the other hosts did not continue")
+                outcome.problems.append("the other nodes did not continue")
             outcome.relaunched = True
-            self._start(self._out, self._hosts)
+            self._start(self._out, self._nodes)
             outcome.problems += self._finish()
-        if fault.kind == "join" and _read_result(self._out).get("workers") != NUM_HOSTS:
-            outcome.problems.append("the new host did not train")
+        if fault.kind == "join" and _read_result(self._out).get("workers") != NUM_NODES:
+            outcome.problems.append("the new node did not train")
         self._measure(outcome, fault_time)
         return outcome
 
@@ -127,7 +127,7 @@ class Training:
         """Return the differences from the same command in one go, without faults."""
         self._open_logs(f"{self._name}-undisturbed")
         out = self._out.with_name(f"{self._name}-undisturbed")
-        self._start(out, self._hosts)
+        self._start(out, self._nodes)
         problems = self._finish()
         if problems:
             return [f"in the undisturbed run, {problem}" for problem in problems]
@@ -148,13 +148,13 @@ class Training:
         self._logs.mkdir(parents=True)
         (self._logs / "steps").touch()
 
-    def _start(self, out: Path, hosts: Sequence[Host]) -> None:
+    def _start(self, out: Path, nodes: Sequence[Node]) -> None:
         self._job_id = uuid.uuid4().hex
-        for host in hosts:
-            self._start_host(host, out)
+        for node in nodes:
+            self._start_node(node, out)
 
-    def _start_host(self, host: Host, out: Path) -> None:
-        args = ["--nnodes", f"2:{NUM_HOSTS}", "--max-restarts", "20"] if self._elastic else ["--nnodes", str(NUM_HOSTS)]
+    def _start_node(self, node: Node, out: Path) -> None:
+        args = ["--nnodes", f"2:{NUM_NODES}", "--max-restarts", "20"] if self._elastic else ["--nnodes", str(NUM_NODES)]
         args += ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{RENDEZVOUS_ADDRESS}:{RENDEZVOUS_PORT}"]
         args += ["--rdzv-id", self._job_id, "--rdzv-conf", _RENDEZVOUS_OPTIONS, "--log-dir", str(self._logs)]
         args += ["--start-method", "fork", "--run-path", str(Path(__file__).with_name("worker.py"))]
@@ -162,28 +162,28 @@ class Training:
         args += ["--out", str(out), "--resume", "--checkpoint-every", str(CHECKPOINT_EVERY)]
         args += ["--timeout", f"{self._timeout} s"]
         environ = {"CHAOS_FOLDER": str(self._logs), "CHAOS_ELASTIC": str(self._elastic)}
-        host.start(args, environ, self._logs / f"torchrun-{host.name}")
+        node.start(args, environ, self._logs / f"torchrun-{node.name}")
 
-    def _workers(self, hosts: Sequence[Host]) -> set[int]:
-        return {pid for host in hosts for pid in host.workers()}
+    def _workers(self, nodes: Sequence[Node]) -> set[int]:
+        return {pid for node in nodes for pid in node.workers()}
 
     def _is_finished(self) -> bool:
         return _read_result(self._out).get("steps") == self._steps
 
-    def _output(self, host: Host) -> str:
-        path = self._logs / host.name
+    def _output(self, node: Node) -> str:
+        path = self._logs / node.name
         return path.read_text(errors="replace") if path.exists() else ""
 
     def _logged_steps(self) -> list[LoggedStep]:
         steps = []
         for line in (self._logs / "steps").read_text().split("\n")[:-1]:
-            host, step, seconds = line.split()
-            steps.append(LoggedStep(host, int(step), float(seconds)))
+            node, step, seconds = line.split()
+            steps.append(LoggedStep(node, int(step), float(seconds)))
         return steps
 
     def _has_reached(self, fault: Fault) -> bool:
         if fault.moment == "launch":
-            return any("machines, started by" in self._output(host) for host in self._hosts)
+            return any("machines, started by" in self._output(node) for node in self._nodes)
         step = max((entry.step for entry in self._logged_steps()), default=0)
         if fault.moment == "end":
             return step == self._steps
@@ -193,53 +193,53 @@ class Training:
 
     def _inject(self, fault: Fault) -> bool:
         """Inject `fault`. Return False if there is nothing left for it to hit."""
-        host = self._hosts[fault.host]
+        node = self._nodes[fault.node]
         if fault.kind == "join":
             (self._logs / "slow").touch()
-            self._start_host(host, self._out)
+            self._start_node(node, self._out)
             return True
-        if not host.workers():
+        if not node.workers():
             return False
         if fault.kind == "link cut":
-            host.set_link("down")
+            node.set_link("down")
             return True
         if fault.kind == "full disk":
-            disk = self._disk if fault.target == "shared" else host.temporary_disk
+            disk = self._disk if fault.target == "shared" else node.temporary_disk
             disk.fill()
             return True
         if fault.kind == "pre-emption":
             (self._logs / "slow").touch()  # or the training might end before it notices
         if fault.target == "worker":
-            pids = host.workers()
+            pids = node.workers()
         elif fault.target == "torchrun":
-            pids = [host.pid]
-        elif fault.target == "host":
-            pids = host.processes()
+            pids = [node.pid]
+        elif fault.target == "node":
+            pids = node.processes()
         else:
-            pids = [pid for each in self._hosts for pid in each.processes()]
+            pids = [pid for each in self._nodes for pid in each.processes()]
         return send_signal(pids, _SIGNALS[fault.kind])
 
     def _repair(self) -> None:
         self._disk.free()
         (self._logs / "slow").unlink(missing_ok=True)
-        for host in self._hosts:
-            host.set_link("up")
-            host.temporary_disk.free()
+        for node in self._nodes:
+            node.set_link("up")
+            node.temporary_disk.free()
 
-    def _kill(self, hosts: Sequence[Host]) -> None:
-        for host in hosts:
-            self._wait_for(lambda host=host: not send_signal(host.processes(), signal.SIGKILL))
-        self._wait_for(lambda: self._have_exited(hosts))
+    def _kill(self, nodes: Sequence[Node]) -> None:
+        for node in nodes:
+            self._wait_for(lambda node=node: not send_signal(node.processes(), signal.SIGKILL))
+        self._wait_for(lambda: self._have_exited(nodes))
 
-    def _have_exited(self, hosts: Sequence[Host]) -> bool:
-        return all(host.exit_code is not None for host in hosts)
+    def _have_exited(self, nodes: Sequence[Node]) -> bool:
+        return all(node.exit_code is not None for node in nodes)
 
     def _wait_for(self, condition: Callable[[], bool], interval: float = 0.01) -> bool:
         """Return whether `condition` comes true before the training hangs. A long or slow one does not hang."""
         limit = self._timeout + HANG_SECONDS
         deadline = time.monotonic() + limit
         while True:
-            reap(self._hosts)
+            reap(self._nodes)
             if condition():
                 return True
             if time.monotonic() >= deadline:
@@ -253,27 +253,27 @@ class Training:
         highest = max(self._logged_steps(), key=lambda entry: entry.step, default=None)
         return -math.inf if highest is None else highest.time
 
-    def _wait_for_exit(self, hosts: Sequence[Host]) -> list[str]:
-        """Wait until nothing runs on `hosts`, and return the problems if that does not happen."""
-        if not self._wait_for(lambda: self._have_exited(hosts), interval=0.1):
-            return [f"{host.name} hangs" for host in hosts if host.exit_code is None]
-        self._wait_for(lambda: not any(host.processes() for host in hosts), interval=0.1)
-        return [f"processes are left on {host.name}" for host in hosts if host.processes()]
+    def _wait_for_exit(self, nodes: Sequence[Node]) -> list[str]:
+        """Wait until nothing runs on `nodes`, and return the problems if that does not happen."""
+        if not self._wait_for(lambda: self._have_exited(nodes), interval=0.1):
+            return [f"{node.name} hangs" for node in nodes if node.exit_code is None]
+        self._wait_for(lambda: not any(node.processes() for node in nodes), interval=0.1)
+        return [f"processes are left on {node.name}" for node in nodes if node.processes()]
 
     def _finish(self) -> list[str]:
         """Wait for commands that no fault disturbs, and return their problems."""
-        problems = self._wait_for_exit(self._hosts)
-        codes = [host.exit_code for host in self._hosts]
+        problems = self._wait_for_exit(self._nodes)
+        codes = [node.exit_code for node in self._nodes]
         if any(codes):
-            problems.append(f"without a fault, the hosts exited with {codes}")
-        self._kill(self._hosts)
+            problems.append(f"without a fault, the nodes exited with {codes}")
+        self._kill(self._nodes)
         return problems
 
     def _check_errors(self, fault: Fault) -> list[str]:
         problems = []
-        output = "\n".join(self._output(host) for host in self._hosts)
+        output = "\n".join(self._output(node) for node in self._nodes)
         if re.search("^Traceback", output, re.MULTILINE):
-            problems.append("a host printed a traceback instead of an error")
+            problems.append("a node printed a traceback instead of an error")
         has_failed = "Error:" in output  # a note may name an error too, but without a colon
         if fault.kind == "full disk" and has_failed and "No space left" not in " ".join(output.split()):
             problems.append("the error does not say that the disk is full")
@@ -281,8 +281,8 @@ class Training:
 
     def _measure(self, outcome: Outcome, fault_time: float) -> None:
         logged = self._logged_steps()
-        for host in self._hosts:
-            steps = [entry.step for entry in logged if entry.host == host.name]
+        for node in self._nodes:
+            steps = [entry.step for entry in logged if entry.node == node.name]
             outcome.steps_lost = max(outcome.steps_lost, len(steps) - len(set(steps)))
         first_times: dict[int, float] = {}
         for entry in logged:
@@ -307,11 +307,11 @@ def _read_result(out: Path) -> dict:
 def run_plan(plan: dict[str, list[Fault]], timeout: float, mounts: Path, logs: Path) -> Iterator[Outcome]:
     """Yield the outcome of each fault. A training's last one includes the comparison with an undisturbed run."""
     preload_modules()
-    hosts = create_hosts(NUM_HOSTS, mounts)
+    nodes = create_nodes(NUM_NODES, mounts)
     disk = Disk(mounts / "shared")
     for strategy, elastic in product(plan, (False, True)):
         faults = [fault for fault in plan[strategy] if fault.elastic == elastic]
-        training = Training(hosts, disk, strategy, timeout, logs, elastic)
+        training = Training(nodes, disk, strategy, timeout, logs, elastic)
         for number, fault in enumerate(faults, start=1):
             outcome = training.suffer(fault)
             if number == len(faults) and is_exact(strategy):

@@ -5,23 +5,23 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
-NUM_HOSTS = 3
+NUM_NODES = 3
 STRATEGIES = ("ddp", "fsdp", "diloco:period=4")
 CHECKPOINT_EVERY = 5
 STEPS_PER_FAULT = 20
 
 TARGETS = {
-    "kill": ("worker", "host"),
-    "freeze": ("worker", "host"),
-    "link cut": ("host",),
+    "kill": ("worker", "node"),
+    "freeze": ("worker", "node"),
+    "link cut": ("node",),
     "pre-emption": ("worker", "torchrun", "job"),
     "full disk": ("shared", "temporary"),
-    "join": ("host",),
+    "join": ("node",),
 }
-"""What each kind of fault can hit. A host whose torchrun is pre-empted leaves with notice."""
+"""What each kind of fault can hit. A node whose torchrun is pre-empted leaves with notice."""
 
 MOMENTS = ("launch", "step", "checkpoint", "end")
-"""The hosts have connected; a step has ended; a checkpoint has begun; the last step has ended."""
+"""The nodes have connected; a step has ended; a checkpoint has begun; the last step has ended."""
 
 
 @dataclass(frozen=True)
@@ -31,19 +31,19 @@ class Fault:
     Attributes:
         kind, target: A key of `TARGETS` and one of its values.
         step: For the moments "step" and "checkpoint", the number of steps that pass first.
-        elastic: Whether torchrun restarts the training, on two or three hosts. Otherwise it needs all three, and exits.
+        elastic: Whether torchrun restarts the training, on two or three nodes. Otherwise it needs all three, and exits.
     """
 
     kind: str
     target: str
-    host: int
+    node: int
     moment: str
     step: int = 7
     delay: float = 0.0
     elastic: bool = False
 
     def __str__(self) -> str:
-        return f"{self.kind} ({self.target}) on host {self.host} at {self.moment}{', elastic' if self.elastic else ''}"
+        return f"{self.kind} ({self.target}) on node {self.node} at {self.moment}{', elastic' if self.elastic else ''}"
 
 
 @dataclass
@@ -87,7 +87,7 @@ def random_faults(count: int, seed: int) -> dict[str, list[Fault]]:
         fault = Fault(
             kind,
             target,
-            host=generator.randrange(NUM_HOSTS),
+            node=generator.randrange(NUM_NODES),
             moment=moment,
             step=generator.randrange(1, STEPS_PER_FAULT - CHECKPOINT_EVERY),
             delay=round(generator.uniform(0, longest_delay), 3),

@@ -27,7 +27,7 @@ from typing import Any
 
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.faults.chaos import find_unshare_command
-from benchmarks.faults.hosts import Host, create_hosts, preload_modules, send_signal
+from benchmarks.faults.nodes import Node, create_nodes, preload_modules, send_signal
 from benchmarks.faults.quorum_job import QuorumJob, limit_link
 
 STEPS_PER_ROUND = {"ddp": 1, "diloco:period=5": 5, "local_sgd:period=6,codec=int8,delay=3": 6}
@@ -157,14 +157,14 @@ def _suffer(job: QuorumJob, fault: Fault, outcome: Outcome) -> None:
         outcome.problems += _compare_steps(job, survivors, fault.strategy, begin)
 
 
-def _longest_pause(job: QuorumJob, hosts: Sequence[Host], begin: float) -> float:
+def _longest_pause(job: QuorumJob, hosts: Sequence[Node], begin: float) -> float:
     pauses = [0.0]
     for host in hosts:
         pauses += [after.time - before.time for before, after in pairwise(job.steps(host)) if after.time > begin]
     return max(pauses)
 
 
-def _compare_steps(job: QuorumJob, hosts: Sequence[Host], strategy: str, begin: float) -> list[str]:
+def _compare_steps(job: QuorumJob, hosts: Sequence[Node], strategy: str, begin: float) -> list[str]:
     """Check that `hosts` have taken every step once, and had equal weights after each round."""
     problems = []
     checksums: dict[int, set[str]] = {}
@@ -182,7 +182,7 @@ def _compare_steps(job: QuorumJob, hosts: Sequence[Host], strategy: str, begin: 
     return problems
 
 
-def _check_preempted(job: QuorumJob, victim: Host) -> list[str]:
+def _check_preempted(job: QuorumJob, victim: Node) -> list[str]:
     job.wait_for_exit([victim])
     problems = []
     if job.saved_step(victim) != job.last_step(victim):
@@ -192,7 +192,7 @@ def _check_preempted(job: QuorumJob, victim: Host) -> list[str]:
     return problems
 
 
-def strike(victim: Host, kind: str) -> None:
+def strike(victim: Node, kind: str) -> None:
     """Inject a fault of one of the `KINDS` other than "join"."""
     if kind == "link cut":
         victim.set_link("down")
@@ -202,7 +202,7 @@ def strike(victim: Host, kind: str) -> None:
         send_signal(victim.processes(), signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
 
 
-def bring_back(job: QuorumJob, victim: Host, kind: str) -> None:
+def bring_back(job: QuorumJob, victim: Node, kind: str) -> None:
     """Undo `strike`."""
     if kind == "link cut":
         victim.set_link("up")
@@ -230,7 +230,7 @@ def _end(job: QuorumJob) -> list[str]:
     return problems
 
 
-def _run_job(hosts: Sequence[Host], faults: Sequence[Fault], logs: Path) -> Iterator[Outcome]:
+def _run_job(hosts: Sequence[Node], faults: Sequence[Fault], logs: Path) -> Iterator[Outcome]:
     """Yield the outcome of each fault. After one that breaks the job, a new job takes the rest."""
     options = {"width": WIDTH, "step_seconds": STEP_SECONDS, "steps": 10**6, "checkpoint_every": 30}
     remaining = list(faults)
@@ -257,7 +257,7 @@ def _run_all(logs: Path, count: int, seed: int, strategy: str) -> None:
     preload_modules()
     disks = logs / f"disks-{strategy.partition(':')[0]}"
     disks.mkdir()
-    hosts = create_hosts(_SPARE + 1, disks)
+    hosts = create_nodes(_SPARE + 1, disks)
     for host in hosts:
         limit_link(host, BITS_PER_SECOND)
     faults = [fault for fault in random_faults(count, seed) if fault.strategy == strategy]

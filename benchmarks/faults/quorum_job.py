@@ -19,7 +19,7 @@ from typing import Any
 
 from pyroute2 import IPRoute
 
-from benchmarks.faults.hosts import RENDEZVOUS_ADDRESS, Host, append_output_to, reap, send_signal
+from benchmarks.faults.nodes import RENDEZVOUS_ADDRESS, Node, append_output_to, reap, send_signal
 from geartrain.runtime.quorum.lighthouse import import_torchft
 
 LIGHTHOUSE = f"{RENDEZVOUS_ADDRESS}:29510"
@@ -45,7 +45,7 @@ class QuorumJob:
         options: The arguments of `geartrain.train` that all hosts get.
     """
 
-    def __init__(self, hosts: Sequence[Host], logs: Path, *, min_hosts: int = 1, **options: Any) -> None:
+    def __init__(self, hosts: Sequence[Node], logs: Path, *, min_hosts: int = 1, **options: Any) -> None:
         self.hosts = hosts
         self.logs = logs
         self.min_hosts = min_hosts
@@ -80,7 +80,7 @@ class QuorumJob:
         send_signal([self._lighthouse], signal.SIGKILL)
 
     def start(
-        self, host: Host, *, workers: int = 1, script: Path = WORKER, launcher_args: Sequence[str] = (), **options: Any
+        self, host: Node, *, workers: int = 1, script: Path = WORKER, launcher_args: Sequence[str] = (), **options: Any
     ) -> None:
         """Run `script` under torchrun. It finds its options as JSON in the variable CHAOS_OPTIONS."""
         options = {"lighthouse": LIGHTHOUSE, "out": str(self.out(host)), **self._options, **options}
@@ -89,7 +89,7 @@ class QuorumJob:
         environ = {"CHAOS_FOLDER": str(self.logs), "CHAOS_OPTIONS": json.dumps(options)}
         host.start(args, environ, self.logs / f"torchrun-{host.name}")
 
-    def kill(self, host: Host) -> None:
+    def kill(self, host: Node) -> None:
         """Kill all processes of `host`, and wait until they are gone."""
         self.wait_until(lambda: not send_signal(host.processes(), signal.SIGKILL), f"{host.name} is dead")
         reap(self.hosts)
@@ -107,43 +107,43 @@ class QuorumJob:
                 names += listed.split(", ")
         return [name for name in names if "running_" not in name and "moving average" not in name]
 
-    def out(self, host: Host) -> Path:
+    def out(self, host: Node) -> Path:
         """Return the folder of the host's run."""
         return host.temporary_disk.path / "run"
 
-    def erase_disk(self, host: Host) -> None:
+    def erase_disk(self, host: Node) -> None:
         subprocess.run(["rm", "-rf", self.out(host)], check=True)
 
-    def output(self, host: Host) -> str:
+    def output(self, host: Node) -> str:
         """Return all that the host's workers have printed."""
         path = self.logs / host.name
         return path.read_text() if path.exists() else ""
 
-    def steps(self, host: Host) -> list[Step]:
+    def steps(self, host: Node) -> list[Step]:
         """Return the steps of all of the host's launches."""
         path = self.logs / f"steps-{host.name}"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [Step(int(number), float(when), checksum) for number, when, checksum in map(str.split, lines)]
 
-    def last_step(self, host: Host) -> int:
+    def last_step(self, host: Node) -> int:
         """Return the number of the host's latest step, or 0."""
         path = self.logs / f"steps-{host.name}"
         lines = path.read_bytes()[-200:].split(b"\n")[:-1] if path.exists() else []  # this is polled, so it parses one
         return int(lines[-1].split()[0]) if lines else 0
 
-    def lost_rounds(self, host: Host) -> int:
+    def lost_rounds(self, host: Node) -> int:
         """Return in how many rounds the work of the host has not counted, because it was behind the others."""
         return len(re.findall("Joined the other hosts|Missed the exchange", self.output(host)))
 
-    def repeated_exchanges(self, host: Host) -> int:
+    def repeated_exchanges(self, host: Node) -> int:
         return self.output(host).count("Repeating the exchange")
 
-    def saved_step(self, host: Host) -> int:
+    def saved_step(self, host: Node) -> int:
         """Return the step of the host's latest complete checkpoint, or 0."""
         files = self.out(host).glob("checkpoints/*/checkpoint.json")
         return max((int(path.parent.name.rpartition("-")[2]) for path in files), default=0)
 
-    def models(self, hosts: Sequence[Host]) -> set[bytes]:
+    def models(self, hosts: Sequence[Node]) -> set[bytes]:
         """Return the distinct final models of `hosts`."""
         return {(self.out(host) / "model" / "model.safetensors").read_bytes() for host in hosts}
 
@@ -156,7 +156,7 @@ class QuorumJob:
             time.sleep(_POLL_SECONDS)
             reap(self.hosts)
 
-    def wait_for_steps(self, hosts: Sequence[Host], count: int) -> None:
+    def wait_for_steps(self, hosts: Sequence[Node], count: int) -> None:
         """Wait until each of `hosts` is `count` steps ahead of where the furthest is now."""
         target = max(self.last_step(host) for host in hosts) + count
 
@@ -169,12 +169,12 @@ class QuorumJob:
 
         self.wait_until(have_arrived, f"step {target}")
 
-    def wait_for_exit(self, hosts: Sequence[Host]) -> list[int | None]:
+    def wait_for_exit(self, hosts: Sequence[Node]) -> list[int | None]:
         """Return the exit code of each host's torchrun."""
         self.wait_until(lambda: all(host.exit_code is not None for host in hosts), "the hosts exit")
         return [host.exit_code for host in hosts]
 
-    def wait_for_transfer(self, host: Host, num_bytes: int) -> None:
+    def wait_for_transfer(self, host: Node, num_bytes: int) -> None:
         """Wait until `host` has received `num_bytes` within a tenth of a second, which heartbeats do not add up to."""
         counts = deque[int](maxlen=round(0.1 / _POLL_SECONDS) + 1)
 
@@ -185,7 +185,7 @@ class QuorumJob:
         self.wait_until(is_receiving, f"{host.name} receives data")
 
 
-def limit_link(host: Host, bits_per_second: float) -> None:
+def limit_link(host: Node, bits_per_second: float) -> None:
     """Limit what `host` receives, at its port of the switch. The queue holds a fifth of a second."""
     rate = round(bits_per_second / 8)
     with IPRoute() as route:
@@ -193,7 +193,7 @@ def limit_link(host: Host, bits_per_second: float) -> None:
         route.tc("replace", "tbf", index, handle=0x10000, rate=rate, burst=8192, limit=max(rate // 5, 16384))
 
 
-def received_bytes(host: Host) -> int:
+def received_bytes(host: Node) -> int:
     """Return how many bytes the switch has sent to `host`."""
     for line in Path("/proc/self/net/dev").read_text().splitlines():
         name, _, counters = line.partition(":")

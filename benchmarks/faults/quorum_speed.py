@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from benchmarks.common.results import ROOT, Header, Outputs
-from benchmarks.faults.hosts import RENDEZVOUS_PORT, Host, create_hosts, preload_modules
+from benchmarks.faults.nodes import RENDEZVOUS_PORT, Node, create_nodes, preload_modules
 from benchmarks.faults.quorum_chaos import TRANSFER_BYTES, WIDTH, bring_back, run_in_namespaces, strike
 from benchmarks.faults.quorum_job import QuorumJob, limit_link
 
@@ -51,11 +51,11 @@ class Result:
 class _RivalJob(QuorumJob):
     """A job whose hosts run one of the `RIVALS`."""
 
-    def __init__(self, hosts: Sequence[Host], logs: Path, rival: str) -> None:
+    def __init__(self, hosts: Sequence[Node], logs: Path, rival: str) -> None:
         super().__init__(hosts, logs, width=WIDTH, step_seconds=STEP_SECONDS)
         self._rival = rival
 
-    def start(self, host: Host) -> None:
+    def start(self, host: Node) -> None:
         options = {"strategy": f"diloco:period={PERIOD}", "steps": 10**6}
         if self._rival == "geartrain":
             super().start(host, **options)
@@ -69,7 +69,7 @@ class _RivalJob(QuorumJob):
             super().start(host, launcher_args=args, log_every=PERIOD, **options)
 
 
-def _time_rounds(job: QuorumJob, hosts: Sequence[Host], count: int) -> float:
+def _time_rounds(job: QuorumJob, hosts: Sequence[Node], count: int) -> float:
     job.wait_for_steps(hosts, 3 * PERIOD)
     begin = time.monotonic()
     job.wait_for_steps(hosts, (count + 1) * PERIOD)
@@ -77,7 +77,7 @@ def _time_rounds(job: QuorumJob, hosts: Sequence[Host], count: int) -> float:
     return (ends[-1] - ends[0]) / (len(ends) - 1)
 
 
-def _suffer(job: QuorumJob, victim: Host, kind: str, moment: str) -> float:
+def _suffer(job: QuorumJob, victim: Node, kind: str, moment: str) -> float:
     """Return the share of the fault's slot in which the first host has trained."""
     observer = job.hosts[0]
     job.wait_for_steps(job.hosts, 2 * PERIOD)
@@ -99,7 +99,7 @@ def _suffer(job: QuorumJob, victim: Host, kind: str, moment: str) -> float:
 def _measure(logs: Path, rival: str, num_rounds: int, num_faults: int) -> Result:
     preload_modules()
     (logs / "disks").mkdir(parents=True)
-    hosts = create_hosts(NUM_HOSTS, logs / "disks")
+    hosts = create_nodes(NUM_HOSTS, logs / "disks")
     for host in hosts:
         limit_link(host, BITS_PER_SECOND)
     with _RivalJob(hosts, logs / "job", rival) as job:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from benchmarks.faults.hosts import append_output_to
+from benchmarks.faults.nodes import append_output_to
 from geartrain.common.errors import GeartrainError
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.local_shards import local_tensor

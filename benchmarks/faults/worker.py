@@ -5,7 +5,7 @@ import signal
 import socket
 from pathlib import Path
 
-from benchmarks.faults.hosts import append_output_to
+from benchmarks.faults.nodes import append_output_to
 from geartrain.cli.main import main
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ def draw_search() -> alt.LayerChart:
             bars.append({"name": name, "ms": 1000 * time.mean, "label": format_time(time.mean), "color": color})
     x = alt.X("ms:Q", title="simulated ms to the same loss, each tuned", axis=alt.Axis(tickCount=5))
     rows = alt.Chart({"values": bars}).encode(y=alt.Y("name:N", axis=None, sort=None))
-    title = alt.Title("Which method is fastest?", subtitle="A small classifier on four hosts at 50 Mbit/s")
+    title = alt.Title("Which method is fastest?", subtitle="A small classifier on four nodes at 50 Mbit/s")
     return alt.layer(
         rows.mark_bar(size=22).encode(x, COLOR),
         rows.mark_text(align="left", x=0, dy=-20, fontSize=FONT_SIZE).encode(text="name:N"),

@@ -1,4 +1,4 @@
-"""LoRA on distilgpt2 between two real hosts at 20 Mbit/s: `auto` against PyTorch's DDP.
+"""LoRA on distilgpt2 between two real nodes at 20 Mbit/s: `auto` against PyTorch's DDP.
 
 `auto` is timed from its launch, with its start-up, measurements and evaluations. Of DDP, only the steps count.
 """
@@ -20,14 +20,14 @@ from benchmarks.convergence.choice_jobs import write_lora_texts
 STEPS = 100
 LOSS_TOLERANCE = 1.01
 
-# Each host is a network namespace with a folder of its own, in which it runs ../job.sh.
-TWO_HOSTS = """
+# Each node is a network namespace with a folder of its own, in which it runs ../job.sh.
+TWO_NODES = """
     unshare -n sleep 3600 & second=$!
     trap "kill $second" EXIT
     while [ "$(readlink /proc/$second/ns/net)" = "$(readlink /proc/self/ns/net)" ]; do sleep 0.1; done
     ip link add wire type veth peer name wire netns $second
     export UP='ip link set lo up; ip addr add 10.0.0.$((NODE + 1))/24 dev wire; ip link set wire up
-        tc qdisc add dev wire root tbf rate 20mbit burst 32kb latency 100ms; cd host-$NODE; bash ../job.sh'
+        tc qdisc add dev wire root tbf rate 20mbit burst 32kb latency 100ms; cd node-$NODE; bash ../job.sh'
     NODE=1 nsenter -n -t $second bash -ec "$UP" & job=$!
     NODE=0 bash -ec "$UP"
     wait $job
@@ -35,22 +35,22 @@ TWO_HOSTS = """
 """
 
 
-def run_on_two_hosts(folder: Path, job: str) -> None:
-    """Run the shell script `job` in `folder`/host-0 and host-1. The file `bytes` gets what has crossed their link."""
+def run_on_two_nodes(folder: Path, job: str) -> None:
+    """Run the shell script `job` in `folder`/node-0 and node-1. The file `bytes` gets what has crossed their link."""
     (folder / "job.sh").write_text(job)
     for node in range(2):
-        (folder / f"host-{node}").mkdir(exist_ok=True)
+        (folder / f"node-{node}").mkdir(exist_ok=True)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environ = {**os.environ, "PATH": path, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "wire"}
-    subprocess.run(["unshare", "-rn", "bash", "-ec", TWO_HOSTS], cwd=folder, env=environ, check=True, timeout=1500)
+    subprocess.run(["unshare", "-rn", "bash", "-ec", TWO_NODES], cwd=folder, env=environ, check=True, timeout=1500)
 
 
 def train(method: str, steps: int, target: float = 0.0) -> Any:
-    script = Path(__file__).with_name("slow_link_host.py")
+    script = Path(__file__).with_name("slow_link_node.py")
     launcher = "OMP_NUM_THREADS=1 torchrun --nnodes 2 --node-rank $NODE --master-addr 10.0.0.1"
     with tempfile.TemporaryDirectory() as folder:
-        run_on_two_hosts(Path(folder), f"{launcher} {script} {method} {steps} {target} >&2")
-        return json.loads(Path(folder, "host-0/result.json").read_text())
+        run_on_two_nodes(Path(folder), f"{launcher} {script} {method} {steps} {target} >&2")
+        return json.loads(Path(folder, "node-0/result.json").read_text())
 
 
 def time_to_loss(quick: bool) -> Outputs:

@@ -133,7 +133,7 @@ def speed(quick):
     for label, load in ({"tiny": make_tiny_data} if quick else loaders).items():
         task = gt.SparseLinearTask(load)
         scikit_learn = format_ms(time_scikit_learn_epoch(task))
-        # On one worker, all three run the same loop. The fastest run is the rival.
+        # On one worker, all three run the same loop. The fastest run is the baseline.
         one, one_cpu, one_loss = np.min(time_epochs(real, task, strategies, 1, EPOCHS), axis=1)
         two, two_cpu, two_loss = time_epochs(real, task, strategies, 2, EPOCHS)
         simulated_one = time_epochs(simulated, task, strategies[:1], 1, 1)[0][0]

@@ -42,8 +42,8 @@ _MAX_SLOWDOWN_TO_REFINE = 1.5
 
 
 @dataclass(frozen=True)
-class _Trials:
-    """A layout with ever smaller micro-batches and then more and more pipeline rounds, and the bounds of them all."""
+class _LayoutVariants:
+    """Variants of one layout, with their lower bounds: first smaller micro-batches, then more pipeline rounds."""
 
     layouts: Sequence[CandidateLayout]
     bounds: LayoutBounds | None
@@ -77,7 +77,7 @@ class MeshSearch:
         self._devices_per_node = predict.request.cluster.nodes[0].devices_per_node
         self._degrees = self._valid_parallel_degrees()
         self._predicted = dict[CandidateLayout, Prediction | None]()
-        self._tried = dict[CandidateLayout, _Trials]()
+        self._tried = dict[CandidateLayout, _LayoutVariants]()
 
     def run(self, num_meshes: int = 1) -> list[PlanCandidate]:
         """Return the best layout found for each of the best `num_meshes` device meshes, best first.
@@ -90,7 +90,7 @@ class MeshSearch:
         offloaded = (replace(layout, cpu_offload=True) for layout in self._initial_layouts())
         if best is None:
             best = self._search_from(offloaded)
-        elif best.analytical.verdict == "tight":  # offloading may pay for itself with larger micro-batches
+        elif best.analytical.verdict == "tight":  # offloading may be faster, since it allows larger micro-batches
             faster = self._find_fastest(offloaded, best.time_per_sample)
             if faster is not None:
                 best = self._hill_climb(faster)
@@ -110,7 +110,7 @@ class MeshSearch:
         """Return whether one of those layouts fits, if only tightly or with CPU offloading."""
         for leanest, cpu_offload in product(self._lowest_memory_layouts(), (True, False)):
             layout = replace(leanest, cpu_offload=cpu_offload)
-            if self._is_supported(layout) and any(self._shrink_microbatches(self._trials(layout), math.inf)):
+            if self._is_supported(layout) and any(self._shrink_microbatches(self._variants(layout), math.inf)):
                 return True
         return False
 
@@ -146,13 +146,13 @@ class MeshSearch:
         def order(candidate: PlanCandidate) -> tuple[float, int, str]:  # the simpler of two equally fast layouts first
             return candidate.ranking_score, len(str(candidate.strategy)), str(candidate.strategy)
 
-        def limit(trials: _Trials) -> float:
+        def limit(variants: _LayoutVariants) -> float:
             scores = sorted(candidate.ranking_score for candidate in by_mesh.values())
-            rival = by_mesh.get(_mesh(trials.layouts[0]))
+            best_of_mesh = by_mesh.get(_mesh(variants.layouts[0]))
             to_beat = min(scores[count - 1 :], default=math.inf)
-            return math.nextafter(min(to_beat, rival.ranking_score if rival else math.inf), math.inf)
+            return math.nextafter(min(to_beat, best_of_mesh.ranking_score if best_of_mesh else math.inf), math.inf)
 
-        others = [trials for start, trials in self._tried.items() if _mesh(start) != _mesh(best.layout)]
+        others = [variants for start, variants in self._tried.items() if _mesh(start) != _mesh(best.layout)]
         for index, candidate in self._predict_most_promising(others, limit):
             if candidate.ranking_score >= best.ranking_score:
                 mesh = _mesh(others[index].layouts[0])
@@ -251,37 +251,37 @@ class MeshSearch:
 
         Of nearly equally fast ones the first wins. Returns None unless its score is below `limit`.
         """
-        all_trials = [trials for layout in layouts for trials in self._trials_by_checkpoint_mode(layout)]
+        all_variants = [variants for layout in layouts for variants in self._variants_by_checkpoint_mode(layout)]
         found: list[tuple[int, PlanCandidate]] = []
 
-        def current_limit(_: _Trials | None = None) -> float:
+        def current_limit(_: _LayoutVariants | None = None) -> float:
             return min([limit, *(candidate.ranking_score * _MIN_SPEEDUP for _, candidate in found)])
 
-        for index, candidate in self._predict_most_promising(all_trials, current_limit):
+        for index, candidate in self._predict_most_promising(all_variants, current_limit):
             found.append((index, candidate))
         found.sort(key=lambda item: item[0])
         return next((candidate for _, candidate in found if candidate.ranking_score < current_limit()), None)
 
     def _predict_most_promising(
-        self, all_trials: Sequence[_Trials], limit: Callable[[_Trials], float]
+        self, all_variants: Sequence[_LayoutVariants], limit: Callable[[_LayoutVariants], float]
     ) -> Iterator[tuple[int, PlanCandidate]]:
-        """Yield the layouts that fit, each with the index of its trials, in the order of their lower bounds.
+        """Yield the layouts that fit, each with the index of its variants, in the order of their lower bounds.
 
         Those whose score is not below `limit` may be left out. The caller lowers it as it receives better ones.
         """
-        queue = [(trials.rough_score(), index, False) for index, trials in enumerate(all_trials)]
+        queue = [(variants.rough_score(), index, False) for index, variants in enumerate(all_variants)]
         heapify(queue)
         while queue:
             bound, index, is_tight_bound = heappop(queue)
-            trials = all_trials[index]
-            if bound >= limit(trials):
+            variants = all_variants[index]
+            if bound >= limit(variants):
                 continue
             if not is_tight_bound:
-                heappush(queue, (trials.score(trials.layouts, limit(trials)), index, True))
+                heappush(queue, (variants.score(variants.layouts, limit(variants)), index, True))
                 continue
-            if self._fits_with_less_recomputation(trials.layouts[0]):
+            if self._fits_with_less_recomputation(variants.layouts[0]):
                 continue
-            for candidate in self._shrink_microbatches(trials, limit(trials)):
+            for candidate in self._shrink_microbatches(variants, limit(variants)):
                 yield index, candidate
 
     def _neighbors_by_swapping_degrees(self, layout: CandidateLayout) -> Iterator[CandidateLayout]:
@@ -336,15 +336,15 @@ class MeshSearch:
             else:
                 yield replace(layout, schedule=schedule, virtual_stages=1)
 
-    def _trials_by_checkpoint_mode(self, layout: CandidateLayout) -> Iterator[_Trials]:
+    def _variants_by_checkpoint_mode(self, layout: CandidateLayout) -> Iterator[_LayoutVariants]:
         if layout.dp_shard * layout.cp == 1:  # nothing is sharded, so all ZeRO stages are the same
             layout = replace(layout, sharding=self._space.shardings[0])
         for mode in self._space.checkpoints:
             start = replace(layout, activation_checkpoint=mode, pipeline_rounds=1)
             if self._is_supported(start):
-                yield self._trials(start)
+                yield self._variants(start)
 
-    def _trials(self, start: CandidateLayout) -> _Trials:
+    def _variants(self, start: CandidateLayout) -> _LayoutVariants:
         if start not in self._tried:
             counts = [count for count in self._microbatch_counts(start) if count >= start.num_microbatches]
             layouts = [replace(start, num_microbatches=count) for count in counts]
@@ -355,19 +355,19 @@ class MeshSearch:
                     in_rounds = replace(smallest, pipeline_rounds=rounds)
                     if self._is_supported(in_rounds):
                         layouts.append(in_rounds)
-            self._tried[start] = _Trials(layouts, self._predict.bounds(start))
+            self._tried[start] = _LayoutVariants(layouts, self._predict.bounds(start))
         return self._tried[start]
 
-    def _shrink_microbatches(self, trials: _Trials, limit: float) -> Iterator[PlanCandidate]:
-        """Yield the layouts of `trials` that fit in memory, up to the first that has room to spare.
+    def _shrink_microbatches(self, variants: _LayoutVariants, limit: float) -> Iterator[PlanCandidate]:
+        """Yield the layouts of `variants` that fit in memory, up to the first that has room to spare.
 
         Layouts whose score is not below `limit` may be left out.
         """
-        for index, layout in enumerate(trials.layouts):
-            if trials.score(trials.layouts[index:], limit) >= limit:
+        for index, layout in enumerate(variants.layouts):
+            if variants.score(variants.layouts[index:], limit) >= limit:
                 return
             # A layout that is too slow matters only if it has room to spare, which rules out the later ones.
-            if trials.score([layout], limit) >= limit and not trials.may_have_room(layout):
+            if variants.score([layout], limit) >= limit and not variants.may_have_room(layout):
                 continue
             prediction = self._predict_layout(layout)
             if prediction is None:

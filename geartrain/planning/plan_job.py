@@ -186,7 +186,9 @@ class PlanJob(JobConfig):
         if self.batch is not None:
             if self.batch < workers and not reads_tokens:  # transformers can split a single sequence
                 raise ConfigurationError(
-                    "{} leaves some of {} workers without a sample; give more", Option("batch", self.batch), workers
+                    "{} leaves some of {} workers without a sample; use a larger batch",
+                    Option("batch", self.batch),
+                    workers,
                 )
             return self.batch
         if self.micro_batch and not reads_tokens:

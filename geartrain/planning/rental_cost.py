@@ -276,7 +276,7 @@ class JobEstimate:
 
     @property
     def is_plain_data_parallel(self) -> bool:
-        """Whether the plan pays nothing for memory: it splits, recomputes, offloads and gathers nothing per layer."""
+        """Whether the plan needs no memory savings: it splits, recomputes, offloads and gathers nothing per layer."""
         layout = self.plan.best.layout
         if layout is None or layout.uses_model_parallelism or layout.cpu_offload or self.is_memory_tight:
             return False

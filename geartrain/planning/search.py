@@ -225,11 +225,11 @@ def tune_strategy_options(predict: Predictor, start: Strategy, ranks: int, batch
         if option == "servers":
             values = _server_counts_to_try(predict, ranks, batch)
         current = best.strategy if best else start
-        trials = [best]
+        evaluated = [best]
         for variant in _valid_strategy_variants(predict, current, option, values):
             if search_space.supports_world_size(variant, ranks):
-                trials.append(_evaluate_candidate(predict, variant, ranks, batch))
-        best = _best_candidate(trials)
+                evaluated.append(_evaluate_candidate(predict, variant, ranks, batch))
+        best = _best_candidate(evaluated)
     return best
 
 
@@ -326,8 +326,8 @@ def _max_efficient_workers(predict: Predictor, best: PlanCandidate) -> int:
         if candidate is not None and candidate.analytical.efficiency >= request.min_efficiency:
             return count
     raise ConfigurationError(
-        f"{best.ranks} workers are {best.analytical.efficiency:.0%} efficient at most, and what fewer would need for "
-        f"{request.min_efficiency:.0%} does not fit: ask for less efficiency"
+        f"{best.ranks} workers reach a scaling efficiency of {best.analytical.efficiency:.0%}, and no smaller count "
+        f"both fits in memory and reaches {request.min_efficiency:.0%}; lower the minimum efficiency"
     )
 
 

@@ -75,8 +75,8 @@ def list_warnings(job: JobEstimate, compared: Sequence[JobEstimate]) -> list[str
     step = job.plan.best.analytical
     lines = [*memory_warnings(step), *list_caveats(step.spec), *(job.length.warnings if job.length else ())]
     if job.length and not job.seq_len:
-        rate = format_number(job.throughput / step.spec.ranks)
-        lines.append(f"The data loader must supply {rate} samples/s per device.")
+        throughput = format_number(job.throughput / step.spec.ranks)
+        lines.append(f"The data loader must supply {throughput} samples/s per device.")
     source = find_model_source(step.spec.workload)
     if source and source.head == "Seq2SeqLM":
         lines.append("Targets are taken to be as long as inputs; shorter ones need less.")

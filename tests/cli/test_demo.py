@@ -15,7 +15,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 @pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.timeout(400)
-def test_demo_finds_a_clear_winner_survives_a_host_and_writes_one_report(workdir):
+def test_demo_finds_a_clear_winner_survives_a_lost_node_and_writes_one_report(workdir):
     done = subprocess.run([sys.executable, EXAMPLES / "demo.py"], capture_output=True, text=True, cwd=workdir)
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()

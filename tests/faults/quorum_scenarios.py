@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import load
 
-from benchmarks.faults.hosts import create_hosts, preload_modules, send_signal
+from benchmarks.faults.nodes import create_nodes, preload_modules, send_signal
 from benchmarks.faults.quorum_job import QuorumJob, limit_link, received_bytes
 
 LOOP = Path(__file__).with_name("quorum_loop.py")
@@ -342,7 +342,7 @@ def main(logs, names):
     preload_modules()
     failed = False
     logs.mkdir(exist_ok=True)
-    hosts = create_hosts(3, Path(tempfile.mkdtemp(dir=logs)))
+    hosts = create_nodes(3, Path(tempfile.mkdtemp(dir=logs)))
     for name in names:
         for host in hosts:
             limit_link(host, 100e6)

@@ -14,23 +14,23 @@ def run_without_problems(plan, folder):
     if find_unshare_command() is None:
         pytest.skip("this user cannot create namespaces with unshare")
     outcomes = list(run_faults(plan, folder / "logs"))
-    assert [outcome for outcome in outcomes if outcome.problems] == [], f"the hosts' output is in {folder}"
+    assert [outcome for outcome in outcomes if outcome.problems] == [], f"the nodes' output is in {folder}"
     return outcomes
 
 
 CHOSEN_FAULTS = {
     DDP: [
-        Fault("full disk", "shared", host=0, moment="step"),
-        Fault("pre-emption", "worker", host=2, moment="step", step=3),
+        Fault("full disk", "shared", node=0, moment="step"),
+        Fault("pre-emption", "worker", node=2, moment="step", step=3),
     ],
     FSDP: [
-        Fault("join", "host", host=0, moment="step", step=3, elastic=True),
-        Fault("pre-emption", "torchrun", host=1, moment="checkpoint", step=3, elastic=True),
+        Fault("join", "node", node=0, moment="step", step=3, elastic=True),
+        Fault("pre-emption", "torchrun", node=1, moment="checkpoint", step=3, elastic=True),
     ],
     DILOCO: [
-        Fault("kill", "worker", host=1, moment="checkpoint", step=3),
-        Fault("link cut", "host", host=2, moment="step", step=3),
-        Fault("freeze", "host", host=2, moment="step", elastic=True),
+        Fault("kill", "worker", node=1, moment="checkpoint", step=3),
+        Fault("link cut", "node", node=2, moment="step", step=3),
+        Fault("freeze", "node", node=2, moment="step", elastic=True),
     ],
 }
 

@@ -1,4 +1,4 @@
-"""The chaos test's launcher must tell a slow training from a hung one. Hosts and the clock are simulated here."""
+"""The chaos test's launcher must tell a slow training from a hung one. Nodes and the clock are simulated here."""
 
 from types import SimpleNamespace
 
@@ -20,8 +20,8 @@ LIMIT = TIMEOUT + launcher.HANG_SECONDS
     ],
 )
 def test_only_a_training_without_new_steps_hangs(step_at, hangs, end, tmp_path, monkeypatch):
-    host = SimpleNamespace(name="node-0", exit_code=None, processes=list)
-    training = launcher.Training([host], SimpleNamespace(path=tmp_path), "ddp", TIMEOUT, tmp_path)
+    node = SimpleNamespace(name="node-0", exit_code=None, processes=list)
+    training = launcher.Training([node], SimpleNamespace(path=tmp_path), "ddp", TIMEOUT, tmp_path)
     training._open_logs("run")
     now = 0
 
@@ -30,11 +30,11 @@ def test_only_a_training_without_new_steps_hangs(step_at, hangs, end, tmp_path, 
         now += 1
         if (step := step_at(now)) is not None:
             with open(tmp_path / "run/steps", "a") as file:
-                file.write(f"{host.name} {step} {now}\n")
+                file.write(f"{node.name} {step} {now}\n")
         if now == 300:
-            host.exit_code = 0
+            node.exit_code = 0
 
     monkeypatch.setattr(launcher, "time", SimpleNamespace(monotonic=lambda: now, sleep=train_for_a_second))
-    monkeypatch.setattr(launcher, "reap", lambda hosts: None)
-    assert bool(training._wait_for_exit([host])) == hangs
+    monkeypatch.setattr(launcher, "reap", lambda nodes: None)
+    assert bool(training._wait_for_exit([node])) == hangs
     assert now == end

@@ -1,4 +1,4 @@
-"""The fine-tune of docs/train/clusters.md on two hosts at 20 Mbit/s, whose bytes the kernel counts.
+"""The fine-tune of docs/train/clusters.md on two nodes at 20 Mbit/s, whose bytes the kernel counts.
 
 The model has the shape of distilgpt2, and random weights. SLOW_LINK_MODEL may name a folder with the real one.
 """
@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from benchmarks.speed.slow_link import run_on_two_hosts
+from benchmarks.speed.slow_link import run_on_two_nodes
 from tests.docs.pages import PAGES, find_examples
 
 pytestmark = [pytest.mark.slow, pytest.mark.emu]
@@ -58,15 +58,15 @@ def test_the_whole_run_sends_little_more_than_its_steps(variant, step_bytes, mod
     (job,) = [example.source for example in find_examples(PAGES["train/clusters.md"]) if example.name == "slow_link.sh"]
     job = job.replace("node-0", "10.0.0.1").replace("distilbert/distilgpt2", model)
     if variant == "spp":
-        job = job.replace("--strategy ddp", "--strategy spp:pp=2").replace("--out runs", "--out ../host-0/runs")
+        job = job.replace("--strategy ddp", "--strategy spp:pp=2").replace("--out runs", "--out ../node-0/runs")
     elif variant == "trainer":
         job = f"{job.partition('-m geartrain')[0]} ../trainer.py {model}"
         (tmp_path / "trainer.py").write_text(TRAINER)
     for node in range(2):
-        (tmp_path / f"host-{node}").mkdir()
-        (tmp_path / f"host-{node}" / "text.txt").write_text(" ".join(str(n * n % 97) for n in range(4000)))
-    run_on_two_hosts(tmp_path, job)
-    assert (tmp_path / "host-0/runs/lora/model/adapter_model.safetensors").exists()
+        (tmp_path / f"node-{node}").mkdir()
+        (tmp_path / f"node-{node}" / "text.txt").write_text(" ".join(str(n * n % 97) for n in range(4000)))
+    run_on_two_nodes(tmp_path, job)
+    assert (tmp_path / "node-0/runs/lora/model/adapter_model.safetensors").exists()
     ratio = float((tmp_path / "bytes").read_text()) / (STEPS * step_bytes)
     print(f"{variant}: the whole run sent {ratio:.3f} times the payload of its steps")
     assert 1 <= ratio <= 1.2

@@ -1,6 +1,6 @@
 """Run the job once with each tool, in a new interpreter, and measure all the processes that it starts. Needs Linux.
 
-Flower pins versions that geartrain's tests do not use, so each rival has a folder of its own in `--input`:
+Flower pins versions that geartrain's tests do not use, so each baseline has a folder of its own in `--input`:
 
     pip install --target FOLDER/pfl pfl==0.6.0
     pip install --target FOLDER/flwr 'flwr[simulation]==1.42.0'

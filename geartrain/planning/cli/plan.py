@@ -56,7 +56,7 @@ def plan(
     epochs: Annotated[float | None, typer.Option(metavar="N", help="Passes over the dataset. (default: 1)")] = None,
     completed_steps: Annotated[
         str | None,
-        typer.Option(metavar="LIST", help="Plan the rest of trials that have run this many steps each, like 900,0."),
+        typer.Option(metavar="LIST", help="Steps that each of several models has already trained, like 900,0."),
     ] = None,
     max_time: Annotated[
         str | None,
@@ -112,7 +112,7 @@ def plan(
     models = pop_models(job)
     if len(models) > 1 or completed_steps is not None:
         allowed = {*job, "model", "workload", "tokens", "completed_steps", "out", "overwrite", "as_json"}
-        reject_other_flags(context, allowed, "this is a schedule of trials on one set of GPUs")
+        reject_other_flags(context, allowed, "several models are scheduled on one set of GPUs")
         steps = None if completed_steps is None else parse_int_list("completed_steps", completed_steps, "900,0")
         reference = part_entry_points("geartrain.multi_model").get("plan_many")
         if reference is None:
@@ -128,7 +128,7 @@ def plan(
     job.update(max_time=max_time, budget=budget, price=price, min_efficiency=min_efficiency)
     if vary:
         if len(vary) > 1:
-            raise typer.BadParameter("plan takes it once, and predict twice", param_hint="--vary")
+            raise typer.BadParameter("plan can vary only one option; predict can vary two", param_hint="--vary")
         reject_other_flags(context, {*job, "model", "vary", "as_json"}, "--vary only compares plans")
         print_result(geartrain.sweep_plans(**job, vary=vary[0]), as_json, details=False)
         return

@@ -261,7 +261,7 @@ def accumulate_until_fit(spec: RunSpec) -> Prediction | None:
             if count >= limit or "num_microbatches" not in option_types(type(spec.strategy)):
                 return None
             needed = max(count + 1, count * required_accumulation_factor(prediction))
-            # Micro-batches of equal size are preferred, so go on to the next divisor of the local batch.
+            # Micro-batches of equal size are preferred, so continue to the next divisor of the local batch.
             while count < limit and (count < needed or local_batch % count != 0):
                 count += 1
             spec = replace(spec, strategy=replace_options(spec.strategy, num_microbatches=count))

@@ -39,7 +39,7 @@ def with_cluster_value(cluster: Cluster, key: str, value: float | str) -> Cluste
     if key not in CLUSTER_SETTERS:
         return _set_cluster_field(cluster, key, value)
     if isinstance(value, str):
-        raise ClusterError(f"{key} is a number, not {value!r}")
+        raise ClusterError(f"{key} must be a number, not {value!r}")
     if value < 0 or (value == 0 and key not in _KEYS_ALLOWING_ZERO):
         raise ClusterError(f"{key} cannot be {value:g}; give a number above zero")
     return CLUSTER_SETTERS[key](cluster, value)
@@ -64,16 +64,18 @@ def _set_link_field(name: str, cluster: Cluster, value: float) -> Cluster:
 def _set_intra_node_field(name: str, cluster: Cluster, value: float) -> Cluster:
     intra_node = cluster.topology.intra_node
     if intra_node is None:
-        raise ClusterError(f"intra_node.{name}: the nodes of cluster {cluster.name!r} have no links inside")
+        raise ClusterError(f"intra_node.{name}: the nodes of cluster {cluster.name!r} have no intra-node links")
     return _with_topology_fields(cluster, intra_node=intra_node.model_copy(update={name: value}))
 
 
 def _set_oversubscription(cluster: Cluster, value: float) -> Cluster:
     topology = cluster.topology
     if not isinstance(topology, TwoLevelTopology) or topology.nodes_per_switch is None:
-        raise ClusterError(f"core.oversubscription: cluster {cluster.name!r} has no core; take a two_level topology")
+        raise ClusterError(
+            f"core.oversubscription: cluster {cluster.name!r} has no core switch; use a two_level topology"
+        )
     if value < 1:
-        raise ClusterError(f"core.oversubscription: {value:g} is below 1, at which a core never blocks")
+        raise ClusterError(f"core.oversubscription: {value:g} is below 1, the value of a non-blocking network")
     return _with_topology_fields(cluster, oversubscription=value)
 
 

@@ -182,9 +182,11 @@ def _parse_range(key: str, text: str) -> SweepAxis:
     high, high_quantity = _parse_value(high_text.strip(), key)
     quantity = _common_unit_kind(key, text, [low_quantity, high_quantity])
     if isinstance(low, str) or isinstance(high, str):
-        raise ConfigurationError("{}: a range goes from a number to a number", Option("vary", f"{key}={text}"))
+        raise ConfigurationError("{}: both ends of a range must be numbers", Option("vary", f"{key}={text}"))
     if not low < high:
-        raise ConfigurationError("{}: a range rises; give the smaller value first", Option("vary", f"{key}={text}"))
+        raise ConfigurationError(
+            "{}: a range must be increasing; give the smaller value first", Option("vary", f"{key}={text}")
+        )
     is_integer = isinstance(low, int) and isinstance(high, int) and key not in CLUSTER_SETTERS
     if not count and is_integer:
         return _validate_values(SweepAxis(key, _doubling_values(int(low), int(high)), quantity))
@@ -265,7 +267,7 @@ def _common_unit_kind(key: str, text: str, quantities: Sequence[QuantityName | N
 def _validate_values(axis: SweepAxis) -> SweepAxis:
     if axis.key in SWEEPABLE_RUN_PARAMETERS:
         if not (axis.is_integer and min(map(int, axis.values)) >= 1):
-            raise ConfigurationError("{}: takes integers from 1 on", Option("vary", axis.key))
+            raise ConfigurationError("{}: takes positive integers", Option("vary", axis.key))
         check_int_range(
             f"{Option('vary', axis.key)}:",
             max(map(int, axis.values)),

@@ -67,7 +67,7 @@ def sweep_plans(given: _SweepArguments) -> PlanSweep:
     """Call `geartrain.plan` at each value of `vary`, like "seq_len=2048,8192". Raises the first error if all fail."""
     axis = parse_sweep_axis(given.vary)
     if axis.key not in JOB_KEYS - {"batch_per_worker"}:
-        raise ConfigurationError("{} is no option of plan; vary it with predict", Option("vary", axis.key))
+        raise ConfigurationError("{} is not an option of plan; vary it with predict", Option("vary", axis.key))
     plans: dict[AxisValue, PlanResult | str] = {}
     errors = []
     for value in axis.values:

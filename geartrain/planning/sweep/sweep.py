@@ -156,7 +156,7 @@ def _check_axes(axes: Sequence[SweepAxis], job: PredictOptions) -> None:
         )
     if job.measured_step_time is not None:
         raise ConfigurationError(
-            "a sweep takes a scale only in its framework; leave out {}", Option("measured_step_time")
+            "a sweep can be rescaled only by the framework's time_scale; leave out {}", Option("measured_step_time")
         )
     if job.workers is not None and "ranks" in keys:
         raise ConfigurationError("the number of workers is varied: leave out {}", Option("workers"))

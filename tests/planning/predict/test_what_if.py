@@ -59,7 +59,7 @@ def test_any_cluster_file_path_can_be_set():
         ("nodes[3].device.memory", 1, "no key"),
         ("links.bandwidth", 0.0, "above zero"),
         ("links.bandwidth", "fast", "is a number"),
-        ("intra_node.bandwidth", 1e9, "have no links inside"),
+        ("intra_node.bandwidth", 1e9, "have no intra-node links"),
         ("core.oversubscription", 2.0, "has no core"),
         ("topology.link.bandwidth", 0.0, "unreachable"),
         ("nodes", 1.0, "nodes = 1.0"),

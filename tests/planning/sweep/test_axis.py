@@ -56,10 +56,10 @@ def test_values_are_formatted_as_strategy_options():
         ("links.bandwidth=1Gbit/s..100", "takes a rate with its unit"),
         ("links.bandwidth=1GBps..2GBps", "unknown unit"),
         ("device.flops=1GFLOP/s..2GFLOP/s", "takes plain numbers"),
-        ("links.bandwidth=10Gbit/s..1Gbit/s", "a range rises"),
+        ("links.bandwidth=10Gbit/s..1Gbit/s", "must be increasing"),
         ("links.bandwidth=1Gbit/s..2Gbit/s:1", "not a valid number of values"),
-        ("ranks=0..4", "integers from 1 on"),
-        ("ranks=1.5,2", "integers from 1 on"),
+        ("ranks=0..4", "positive integers"),
+        ("ranks=1.5,2", "positive integers"),
         ("strategy.period=1,two", "mixes numbers and words"),
         ("strategy.exchange=native..ring", "from a number to a number"),
         ("links.bandwidth=fast,slow", "takes a rate with its unit"),
@@ -77,7 +77,7 @@ def test_invalid_axis_raises(text, message):
         ("topology.link.bandwidth=1,2", "takes a rate with its unit"),
         ("topology.link.latency=1Gbit/s,2Gbit/s", "takes a time with its unit"),
         ("topology.link.mtuu=1,2", "has no key"),
-        ("intra_node.bandwidth=1Gbit/s..2Gbit/s", "no links inside"),
+        ("intra_node.bandwidth=1Gbit/s..2Gbit/s", "no intra-node links"),
     ],
 )
 def test_unknown_cluster_field_or_wrong_unit_raises(text, message):

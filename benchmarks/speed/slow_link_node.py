@@ -1,4 +1,4 @@
-"""One host of `slow_link.py`: torchrun ... slow_link_host.py METHOD STEPS TARGET_LOSS. The first writes result.json."""
+"""One node of `slow_link.py`: torchrun ... slow_link_node.py METHOD STEPS TARGET_LOSS. The first writes result.json."""
 
 import json
 import sys

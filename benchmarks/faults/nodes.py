@@ -1,4 +1,4 @@
-"""Hosts in network namespaces that run torchrun, and the means to damage them.
+"""Nodes in network namespaces that run torchrun, and the means to damage them.
 
 torchrun is forked from this process, which has imported PyTorch, and forks its worker. Six imports for each launch
 would take many times as long as the rest of the chaos test.
@@ -32,7 +32,7 @@ from geartrain.simulator.emulated.namespaces import create_netns, enter_netns, i
 
 RENDEZVOUS_ADDRESS = "10.77.0.254"
 RENDEZVOUS_PORT = 29400
-"""Where the agents of torchrun meet. It is on the switch, as on a head node, so that any host may fail."""
+"""Where the agents of torchrun meet. It is on the switch, as on a head node, so that any node may fail."""
 
 _COMMAND_MODULES = (
     "geartrain.cli.app",
@@ -68,8 +68,8 @@ class Disk:
         (self.path / "filler").unlink(missing_ok=True)
 
 
-class Host:
-    """A host with its own network interface, name and temporary folder.
+class Node:
+    """A node with its own network interface, name and temporary folder.
 
     Attributes:
         pid: Of the latest command.
@@ -92,7 +92,7 @@ class Host:
             route.link("set", index=index, state="up")
 
     def set_link(self, state: str) -> None:
-        """Set this host's port of the switch "up" or "down"."""
+        """Set this node's port of the switch "up" or "down"."""
         with IPRoute() as route:
             route.link("set", ifname=self.name, state=state)
 
@@ -113,7 +113,7 @@ class Host:
             _run_and_exit(run_command)
 
     def processes(self) -> list[int]:
-        """Return the IDs of all live processes on this host."""
+        """Return the IDs of all live processes on this node."""
         netns = os.fstat(self._netns).st_ino
         pids = []
         for pid in psutil.pids():
@@ -123,12 +123,12 @@ class Host:
         return pids
 
     def workers(self) -> list[int]:
-        """Return the IDs of the live processes on this host other than torchrun."""
+        """Return the IDs of the live processes on this node other than torchrun."""
         return [pid for pid in self.processes() if pid != self.pid]
 
 
-def create_hosts(count: int, folder: Path) -> list[Host]:
-    """Return hosts that are connected by a switch. This process must have its own network and mount namespaces."""
+def create_nodes(count: int, folder: Path) -> list[Node]:
+    """Return nodes that are connected by a switch. This process must have its own network and mount namespaces."""
     with IPRoute() as route:
         route.link("add", ifname="switch", kind="bridge", br_stp_state=0)
         route.link("set", ifname="switch", state="up")
@@ -138,19 +138,19 @@ def create_hosts(count: int, folder: Path) -> list[Host]:
         _run_and_exit(_serve_rendezvous)
     addresses = {f"node-{number}": f"10.77.0.{number + 1}" for number in range(count)}
     addresses["head"] = RENDEZVOUS_ADDRESS
-    return [Host(number, addresses, folder) for number in range(count)]
+    return [Node(number, addresses, folder) for number in range(count)]
 
 
-def reap(hosts: Sequence[Host]) -> None:
+def reap(nodes: Sequence[Node]) -> None:
     """Collect the exit codes of the commands, and the orphans that the first process of a PID namespace inherits."""
     with suppress(ChildProcessError):
         while True:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if pid == 0:
                 return
-            for host in hosts:
-                if host.pid == pid:
-                    host.exit_code = os.waitstatus_to_exitcode(status)
+            for node in nodes:
+                if node.pid == pid:
+                    node.exit_code = os.waitstatus_to_exitcode(status)
 
 
 def send_signal(pids: Sequence[int], signum: signal.Signals) -> bool:
