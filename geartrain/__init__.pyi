@@ -151,3 +151,8 @@ from .tuning.self_test import SelfTestReport as SelfTestReport
 from .tuning.self_test import self_test as self_test
 
 __version__: str
+from .simulator.costs.model import CostModel as CostModel
+from .simulator.descriptions import describes as describes
+from .tuning.conformance.claims import Claims as Claims
+from .tuning.conformance.claims import Equivalence as Equivalence
+from .tuning.search_space import SearchSpace as SearchSpace

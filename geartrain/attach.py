@@ -280,11 +280,8 @@ def _not_attachable_error(strategy: Strategy, num_workers: int) -> StrategyError
         reason = "it builds the model and the optimizer itself, from a task"
     lines = [f"{strategy.name} cannot be attached to a loop: {reason}."]
 
-    for equivalence in strategy.equivalences():
-        always_holds = equivalence.special_case == strategy and equivalence.num_workers is None
-        if always_holds and equivalence.reference.requirements.attachable and num_workers > 1:
-            lines.append(f"attach {equivalence.reference.name} instead: it gives the same weights")
-            break
+    if strategy.effect == "exact" and strategy.task_kind is None and num_workers > 1:
+        lines.append("attach ddp instead: it gives the same weights")
 
     task_hint = f"to train your model with {strategy.name}, write it as a task, and pass that to geartrain.train"
     if services:

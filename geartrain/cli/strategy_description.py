@@ -12,8 +12,9 @@ from typing import Any
 from geartrain.cli.output import print_json, print_text
 from geartrain.common.terminal_text import TERMINAL_WIDTH, wrap_text
 from geartrain.strategies import STRATEGY_REGISTRY
-from geartrain.training.core.strategy import Equivalence, Strategy
+from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 LOST_WORKER_DESCRIPTIONS = {
     "survives": "restarts from checkpoint; in a simulation, the others go on",
@@ -162,9 +163,13 @@ def _describe_lost_worker(strategy: Strategy) -> str:
 
 def _describe_equivalences(strategy: Strategy) -> list[str]:
     """Return one line per configuration in which the strategy gives the same weights as another."""
-    descriptions = [_describe_equivalence(equivalence) for equivalence in strategy.equivalences()]
+    descriptions = [_describe_equivalence(equivalence) for equivalence in Claims.of(strategy).equivalences()]
     single_worker_case = f"{type(strategy)()} and single with 1 worker(s)"
-    if strategy.matches_single_process and strategy.name != "single" and single_worker_case not in descriptions:
+    if (
+        Claims.of(strategy).matches_single_process
+        and strategy.name != "single"
+        and single_worker_case not in descriptions
+    ):
         descriptions.append(single_worker_case)
     return descriptions
 

@@ -33,6 +33,7 @@ from geartrain.planning.predict.memory_remedy import required_accumulation_facto
 from geartrain.planning.predictor import Predictor, ProgressFn
 from geartrain.planning.settings import with_workload_options
 from geartrain.planning.types import Plan, PlanCandidate, PlanRequest
+from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Strategy
@@ -363,7 +364,7 @@ def _convergence_changing_candidates(predict: Predictor, best: PlanCandidate) ->
     candidates = []
     for name in search_space.convergence_changing_strategies(request.task_kind):
         strategy = parse(name)
-        if best.ranks > _MAX_SIMULATED_WORKERS and not strategy.has_analytical_model:
+        if best.ranks > _MAX_SIMULATED_WORKERS and not CostModel.of(strategy).is_analytical:
             reason = f"its step would have to be simulated for {best.ranks} workers; `predict` does that"
             predict.record_rejection(name, reason)
             continue
@@ -387,7 +388,7 @@ def _evaluate_convergence_changing_strategy(
         return None
     ranks = best.ranks
     batch = best.batch
-    if not strategy.has_analytical_model:
+    if not CostModel.of(strategy).is_analytical:
         # A simulation is slow, so first ask the formula of DDP whether the model fits at all.
         if _evaluate_candidate(predict, strategy_for_batch_search(ranks), ranks, batch) is None:
             reason = "it keeps the whole model on each worker, where synchronous training does not fit"

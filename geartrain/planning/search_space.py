@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.parts import part_entry_points
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies
@@ -24,6 +25,7 @@ from geartrain.training.core.strategy_options import option_types
 from geartrain.training.core.strategy_parser import replace_options
 from geartrain.training.task.kind import TaskKind
 from geartrain.tuning.layout_search.base import LayoutSearch
+from geartrain.tuning.search_space import SearchSpace
 
 _EXCLUSION_REASON_BY_REQUIREMENT: Mapping[str, str] = {
     "aggregating_switch": "it needs a switch that sums gradients, and cluster files do not say whether a switch can",
@@ -63,7 +65,7 @@ def registered_searches() -> list[Strategy]:
 def layout_searches() -> list[LayoutSearch]:
     """Return the registered searches that resolve to a `Parallel` layout, in the order in which to run them."""
     searches = [search for search in registered_searches() if isinstance(search, LayoutSearch)]
-    return sorted(searches, key=lambda search: search.plan_order)
+    return sorted(searches, key=lambda search: SearchSpace.of(search).plan_order)
 
 
 def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
@@ -75,7 +77,9 @@ def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strate
         yield Single()
         return
     has_several_blocks = len(with_sequential_blocks(workload).blocks) > 1
-    names = sorted(sync_equivalent_strategies(), key=lambda name: STRATEGY_REGISTRY[name].kind.plan_order)
+    names = sorted(
+        sync_equivalent_strategies(), key=lambda name: SearchSpace.of(STRATEGY_REGISTRY[name].kind()).plan_order
+    )
     for name in names:
         strategy = STRATEGY_REGISTRY[name].kind()
         if name == "single" or isinstance(strategy, LayoutSearch) or name in _COVERED_BY_MESH_SEARCH:
@@ -83,7 +87,7 @@ def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strate
         if strategy in registered_searches():  # see `registered_search_starts`
             continue
         if has_several_blocks or not strategy.requirements.sequential_model:
-            starts = strategy.search_starts(workload, ranks)
+            starts = SearchSpace.of(strategy).starts(workload, ranks)
             yield from (start for start in starts if supports_world_size(start, ranks))
 
 
@@ -93,7 +97,7 @@ def registered_search_starts(ranks: int, workload: Workload) -> Iterator[Strateg
         return
     for search in registered_searches():
         if not isinstance(search, LayoutSearch):
-            yield from search.search_starts(workload, ranks)
+            yield from SearchSpace.of(search).starts(workload, ranks)
 
 
 def supports_world_size(strategy: Strategy, ranks: int) -> bool:
@@ -130,7 +134,7 @@ def unrankable_strategies() -> dict[str, str]:
 def exact_search_space(strategy: Strategy) -> dict[str, list[object]]:
     """Return the values of an exact strategy's `search_space`, without those that change what it learns."""
     space = {}
-    for option, values in strategy.search_space.items():
+    for option, values in SearchSpace.of(strategy).options.items():
         space[option] = [value for value in values if not _changes_learning(strategy, option, value)]
     return space
 
@@ -184,7 +188,7 @@ def with_more_microbatches(strategy: Strategy, ranks: int, batch: int, factor: f
         return None
     num_microbatches = min(current * max(2, 2 ** math.ceil(math.log2(factor))), local_batch)
     accumulating = replace_options(strategy, num_microbatches=num_microbatches)
-    return accumulating if accumulating.has_analytical_model else None
+    return accumulating if CostModel.of(accumulating).is_analytical else None
 
 
 def convergence_changing_strategies(task_kind: TaskKind | None = None) -> list[str]:

@@ -4,8 +4,6 @@ A `Strategy` is a frozen dataclass of options whose type annotations define the 
 returns `StepHooks`, which run at fixed points of each training step. Strategies that synchronize gradients can build
 these from a `BucketExchange` with `bucketed_hooks`. Strategies that need servers or their own training step override
 `bind` and return a `Worker` or a `Service`.
-
-Building blocks for analytical cost models are in `geartrain.simulator.costs.terms`.
 """
 
 from geartrain.common.errors import StrategyError
@@ -20,7 +18,7 @@ from geartrain.training.core.hooks import (
 )
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.stateful import Stateful
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
+from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, RankCount, Size
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Service, StepResult, Worker
@@ -35,7 +33,6 @@ __all__ = [
     "BucketExchange",
     "Context",
     "Count",
-    "Equivalence",
     "GradientSyncHooks",
     "TrainingLoop",
     "Momentum",

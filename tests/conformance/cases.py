@@ -10,9 +10,11 @@ from pathlib import Path
 import geartrain
 from geartrain.common.errors import StrategyError
 from geartrain.runtime.base import Engine
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
-from geartrain.training.core.strategy import Equivalence, Strategy, TrainingEffect
+from geartrain.training.core.strategy import Strategy, TrainingEffect
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
 
 VARIANTS = {
@@ -197,12 +199,12 @@ def check_applies(name: str, check: str) -> bool:
     if kind.task_kind:  # see test_specialized_strategies.py
         return False
     if check == "one_rank":
-        return kind().matches_single_process and check not in EXEMPTIONS.get(name, ())
+        return Claims.of(kind()).matches_single_process and check not in EXEMPTIONS.get(name, ())
     if name in NEEDS_LINEAR_PAIRS:
         return False
     if check == "counted_bytes":
         return (
-            kind().has_analytical_model
+            CostModel.of(kind()).is_analytical
             and not kind().requirements.timing_dependent
             and check not in EXEMPTIONS.get(name, ())
         )
@@ -227,7 +229,7 @@ def variants_for_check(check: str, workers: int = 1) -> list[str]:
         for text in strategy_variants(name)
         if supports_worker_count(parse(text), workers) and check not in SKIPPED_BY_EFFECT[parse(text).effect]
         if check != "counted_bytes" or parse(text).participation == 1  # who sends depends on the draw
-        if check != "one_rank" or parse(text).matches_single_process
+        if check != "one_rank" or Claims.of(parse(text)).matches_single_process
     ]
 
 
@@ -252,7 +254,7 @@ def variant_worker_cases(check: str, *workers: int) -> list[tuple[str, int]]:
 
 def equivalence_cases(*workers: int) -> list[tuple[Equivalence, int]]:
     """Return each declared equivalence paired with the worker counts for which it holds."""
-    limits = [limit for entry in general_strategies().values() for limit in entry.kind().equivalences()]
+    limits = [limit for entry in general_strategies().values() for limit in Claims.of(entry.kind()).equivalences()]
     limits = [limit for limit in limits if limit.special_case.name not in NEEDS_LINEAR_PAIRS]
     return [(limit, count) for limit in limits for count in workers if limit.num_workers in (None, count)]
 

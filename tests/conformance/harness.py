@@ -8,6 +8,7 @@ from geartrain.runtime.base import Engine
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.simulated_cost import traffic_per_step
 from geartrain.simulator.step_cost import Traffic
@@ -122,4 +123,4 @@ def predicted_traffic(
     strategy: Strategy, task: Task, workers: int, batch: int = 8, cluster: Cluster = CLUSTER
 ) -> tuple[Traffic, ...]:
     place = Placement(cluster, workers, strategy.roles(workers).services)
-    return strategy.cost(task_workload(task), place, batch).sent
+    return CostModel.of(strategy).step_cost(task_workload(task), place, batch).sent

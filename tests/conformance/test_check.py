@@ -10,8 +10,12 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.cli.main import main
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.prediction.simulated_cost import NON_PERIODIC_TRAFFIC_WARNING
-from geartrain.training.strategy_api import Equivalence, StepHooks, Strategy
+from geartrain.training.strategy_api import StepHooks, Strategy
+from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.tuning.conformance.core_claims import LocalSGDClaims
 from tests.training.task.parts import INPUTS, LABELS, make_task, network
 
 
@@ -34,11 +38,17 @@ class Forgetful(Strategy):
     def attach(self, ctx, loop):
         return ForgetfulHooks(ctx, loop)
 
-    def cost(self, *args):
-        return gt.DDP().cost(*args)  # one bucket instead of one message per tensor
 
+@describes(Forgetful)
+class ForgetfulCostModel(CostModel):
+    def step_cost(self, *args):
+        return CostModel.of(gt.DDP()).step_cost(*args)  # one bucket instead of one message per tensor
+
+
+@describes(Forgetful)
+class ForgetfulClaims(Claims):
     def equivalences(self):
-        return [Equivalence(self, "close", gt.DDP())]
+        return [Equivalence(self.strategy, "close", gt.DDP())]
 
 
 @pytest.mark.extended
@@ -57,12 +67,19 @@ def test_every_check_finds_its_planted_mistake():
 class Isolated(Strategy):
     """Communicates, but never applies the result."""
 
-    name, paper, effect, matches_single_process = "isolated", gt.DDP.paper, "local", False
+    name = "isolated"
+    paper = gt.DDP.paper
+    effect = "local"
 
     def attach(self, ctx, loop):
         hooks = StepHooks()
         hooks.after_step = lambda: dist.all_reduce(next(loop.model.parameters()).detach().clone(), group=ctx.workers)
         return hooks
+
+
+@describes(Isolated)
+class IsolatedClaims(Claims):
+    matches_single_process = False
 
 
 def test_workers_that_train_alone_are_found():
@@ -76,6 +93,8 @@ def test_report_says_if_no_check_covers_the_update_rule():
     class Unverified(gt.LocalSGD):
         name = "unverified"
 
+    @describes(Unverified)
+    class UnverifiedClaims(LocalSGDClaims):
         def equivalences(self):
             return ()
 

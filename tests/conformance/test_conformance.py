@@ -7,15 +7,16 @@ import torch
 
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated import op_cost_cache
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.tasks.digits import Digits
-from geartrain.training.core.strategy import Equivalence
 from geartrain.training.trainer import Trainer
 from geartrain.tuning.conformance.checks import ConformanceSuite
+from geartrain.tuning.conformance.claims import Equivalence
 from geartrain.tuning.layout_search.base import LayoutSearch
 from tests.conformance.cases import (
     CONVERGENCE_STEPS,
@@ -289,7 +290,7 @@ def test_real_engine_matches_simulated_weights_and_traffic(text):
     # The traffic of native collectives depends on the backend.
     own = "native" if strategy.name in NATIVE_COLLECTIVE_STRATEGIES else ""
     exchange = getattr(strategy, "all_reduce_algorithm", None) or getattr(strategy, "exchange", own)
-    if strategy.has_analytical_model and "native" not in str(exchange):
+    if CostModel.of(strategy).is_analytical and "native" not in str(exchange):
         assert sent_per_step(record, 3) == sent_per_step(simulated, 3) == list(predicted_traffic(strategy, task, 3))
 
 

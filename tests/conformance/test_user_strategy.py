@@ -10,6 +10,7 @@ import torch
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
+from geartrain.tuning.conformance.claims import Claims
 from tests.conformance import test_conformance as suite
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import train
@@ -62,7 +63,7 @@ def test_traffic_and_unused_frozen_tied_parameters(star, workers):
 
 
 def test_declared_equivalences_hold(star):
-    for limit in parse(star).equivalences():
+    for limit in Claims.of(parse(star)).equivalences():
         for workers in (1, 2, 4):
             suite.test_declared_equivalences_hold(limit, workers)
 

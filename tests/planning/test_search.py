@@ -15,12 +15,15 @@ from geartrain.planning import explanation, reranking, scaling_bounds, search_sp
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import plan, tune_strategy_options
 from geartrain.planning.types import PlanCandidate
+from geartrain.simulator.costs.parallel import ParallelCostModel
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.training.analysis.structure import Block
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import replace_options
+from geartrain.tuning.conformance.claims import Claims
 from geartrain.tuning.layout_search.evaluator import LayoutEvaluator
+from geartrain.tuning.search_space import SearchSpace
 from tests.planning import builders
 
 
@@ -63,7 +66,7 @@ def test_prediction_reuses_the_cost_that_a_layout_search_evaluated(monkeypatch):
     expected = predict(spec)
     predictor = Predictor(request)
     LayoutEvaluator(predictor.costs, spec.placement(), 8, spec.framework_compute_model).evaluate(layout)
-    monkeypatch.setattr(gt.Parallel, "cost", lambda *arguments: pytest.fail("the cost was computed twice"))
+    monkeypatch.setattr(ParallelCostModel, "step_cost", lambda *arguments: pytest.fail("the cost was computed twice"))
     assert predictor(layout, 4, 8) == expected
 
 
@@ -87,7 +90,7 @@ def test_plan_ranks_one_candidate_per_strategy():
 def test_only_exact_strategies_are_ranked_by_time():
     for name in search_space.sync_equivalent_strategies():
         if name != "single":
-            limits = parse(name).equivalences()
+            limits = Claims.of(parse(name)).equivalences()
             assert any(limit.reference.name in ("ddp", "single") for limit in limits), name
             assert any(type(limit.special_case) is STRATEGY_REGISTRY[name].kind for limit in limits), name
     everything = {
@@ -97,7 +100,7 @@ def test_only_exact_strategies_are_ranked_by_time():
     }
     assert everything == set(general_strategies())
     for name in search_space.sync_equivalent_strategies():
-        for setting, values in parse(name).search_space.items():
+        for setting, values in SearchSpace.of(parse(name)).options.items():
             for value in values[:1]:
                 assert isinstance(replace_options(parse(name), **{setting: value}), Strategy)
 
@@ -113,7 +116,7 @@ def test_values_that_change_learning_are_neither_predicted_nor_rejected():
 
 @pytest.mark.parametrize("name", ["ddp", "local_sgd", "diloco", "powersgd", "top_k", "dpsgd", "sparta"])
 def test_each_value_of_a_search_space_is_valid_with_some_others(name):
-    space = parse(name).search_space
+    space = SearchSpace.of(parse(name)).options
     longest_period = {"period": space["period"][-1]} if "period" in space else {}
     assert space
     for option, values in space.items():

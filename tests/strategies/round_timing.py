@@ -4,6 +4,7 @@ from geartrain.papers.shared.setups import changed_cluster, uniform_workload
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
@@ -30,7 +31,7 @@ def workload(tensors=1):
 
 def local_step_time(place_cluster, workers=4):
     """Return one worker's compute time per step, t_c, in seconds."""
-    return parse("single").cost(workload(), Placement(place_cluster, 1), BATCH // workers).step_time
+    return CostModel.of(parse("single")).step_cost(workload(), Placement(place_cluster, 1), BATCH // workers).step_time
 
 
 def simulate(text, place_cluster, workers=4, rounds=3, tensors=1):

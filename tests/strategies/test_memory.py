@@ -4,6 +4,7 @@ import pytest
 
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.memory import total_bytes, worker_memory
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.rank_memory import rank_memory
@@ -19,7 +20,7 @@ SIZE = WORKLOAD.gradient_bytes  # and as much momentum
 def cost(text):
     strategy = parse(text)
     place = Placement(CLUSTER, WORKERS, strategy.roles(WORKERS).services)
-    return strategy.cost(WORKLOAD, place, BATCH), place
+    return CostModel.of(strategy).step_cost(WORKLOAD, place, BATCH), place
 
 
 def plain(gradients, optimizer=1.0):
@@ -85,7 +86,7 @@ def test_schedule_determines_live_microbatches():
     held = []
     for order in ("FBFBFBFB", "F2BFB2FB", "F4B4"):
         strategy = parse(f"spp:plan=4@0,order={order},num_microbatches=4")
-        held.append(strategy.cost(WORKLOAD, Placement(CLUSTER, 1), BATCH).memory["activations"])
+        held.append(CostModel.of(strategy).step_cost(WORKLOAD, Placement(CLUSTER, 1), BATCH).memory["activations"])
     assert held == pytest.approx([held[0], 2 * held[0], 4 * held[0]], abs=4)
 
 
@@ -94,7 +95,11 @@ def test_gathered_payloads_grow_with_the_workers():
     workload = task_workload(get_task("packages-text"))
     found = []
     for workers in (2, 8):
-        memory = parse("top_k:density=0.5").cost(workload, Placement(CLUSTER, workers), 8 * workers).memory
+        memory = (
+            CostModel.of(parse("top_k:density=0.5"))
+            .step_cost(workload, Placement(CLUSTER, workers), 8 * workers)
+            .memory
+        )
         found.append(memory["payloads"])
     payload = workload.num_parameters // 2 * 8  # a value and an index of 4 bytes each
     assert found[1] - found[0] == pytest.approx(6 * payload, rel=0.01)

@@ -7,6 +7,7 @@ from torch import nn
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -63,7 +64,7 @@ def test_single_rejects_several_workers():
     with pytest.raises(StrategyError, match="not in 2"):
         parse("single").roles(2)
     with pytest.raises(StrategyError, match="not in 2"):
-        parse("single").cost(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
+        CostModel.of(parse("single")).step_cost(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
 
 
 @pytest.mark.parametrize("text", ["parameter_server:servers=2", "peer_to_peer"])
@@ -100,11 +101,15 @@ def test_flat_shards_reject_mixed_dtypes(text):
 
 def test_placement_without_servers_raises():
     with pytest.raises(StrategyError, match=r"needs 2 service\(s\)"):
-        parse("parameter_server:servers=2").cost(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
+        CostModel.of(parse("parameter_server:servers=2")).step_cost(
+            task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8
+        )
 
 
 def test_slowest_worker_determines_cost():
     slow = CLUSTER.model_validate({**CLUSTER.model_dump(), "overrides": {"nodes": [{"node": 1, "speed": 0.5}]}})
     workload = task_workload(CurveFitTask())
-    usual, slower = (parse("ddp").cost(workload, Placement(cluster, 2), 8).compute for cluster in (CLUSTER, slow))
+    usual, slower = (
+        CostModel.of(parse("ddp")).step_cost(workload, Placement(cluster, 2), 8).compute for cluster in (CLUSTER, slow)
+    )
     assert slower == pytest.approx(2 * usual)

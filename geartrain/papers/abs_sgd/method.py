@@ -17,7 +17,9 @@ from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME, get_all_r
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.training.checkpoint.resharding import reshard_residuals
 from geartrain.training.core.backward import weighted_backward
@@ -29,6 +31,7 @@ from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Positive
 from geartrain.training.core.worker import FROZEN_ACCESS
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
+from geartrain.tuning.conformance.claims import Claims
 
 _LR_SCALE_WITH_MOMENTUM = 0.25
 """Our choice, from trials on `digits`. With momentum m, the delay lowers the limit of lr * curvature from 2 (1 + m) to
@@ -84,7 +87,6 @@ class ABSSGD(Strategy):
         "analytical models are derived",
     )
     effect = "late"
-    matches_single_process = False
     requirements = Requirements(dynamic_batch_size=True)
     attach_unsupported_reason = (
         "it chooses the number of micro-batches during each step; pipe_sgd is the variant with a fixed batch size"
@@ -149,13 +151,21 @@ class ABSSGD(Strategy):
         unsent = [{"sums": state["sums"], "items": state["items"]} for state in states]
         return {**states[0], **reshard_residuals(unsent, rank, num_workers)}
 
-    def cost(
+
+@describes(ABSSGD)
+class ABSSGDCostModel(CostModel):
+    """The cost of a step of `abs_sgd`."""
+
+    strategy: ABSSGD
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
+        strategy = self.strategy
         workers = placement.num_workers
         microbatch_times = [self._microbatch_time(rank, workload, placement, compute_model) for rank in range(workers)]
         update_seconds = cost_terms.slowest_worker_compute(workload, placement, workers, compute_model).update
-        fewest, most = self.microbatch_limits(batch, workers)
+        fewest, most = strategy.microbatch_limits(batch, workers)
         # The gradients carry the sample count in one extra element.
         nbytes = (workload.num_parameters + 1) * workload.element_size
         reduce_seconds, traffic = native_collective_cost(placement, "all_reduce", nbytes, workload.element_size)
@@ -174,7 +184,7 @@ class ABSSGD(Strategy):
         for microbatch_time in microbatch_times:
             mean_count = min(most, round_end / microbatch_time) if microbatch_time > 0 else fewest
             compute_times.append(min(round_end, mean_count * microbatch_time))
-            local_batch_sizes.append(round(mean_count * self.microbatch_size))
+            local_batch_sizes.append(round(mean_count * strategy.microbatch_size))
 
         # The breakdown is that of the worker that stops computing first.
         shortest_compute = min(compute_times)
@@ -186,7 +196,7 @@ class ABSSGD(Strategy):
             wait=round_end - max(reduce_seconds, shortest_compute),
             hidden_communication=reduce_seconds - exposed,
             sent=tuple(traffic),
-            memory=cost_terms.worker_memory(workload, self.microbatch_size, sent=workload.gradient_bytes),
+            memory=cost_terms.worker_memory(workload, strategy.microbatch_size, sent=workload.gradient_bytes),
             samples=sum(local_batch_sizes),
             notes=(f"a step is one round, in which the workers process {samples} samples",),
         )
@@ -195,8 +205,15 @@ class ABSSGD(Strategy):
         self, rank: int, workload: Workload, placement: Placement, compute_model: ComputeModel
     ) -> float:
         """Return the seconds that worker `rank` needs for one micro-batch."""
-        times = step_times(workload, placement.device(rank), self.microbatch_size, compute_model)
+        times = step_times(workload, placement.device(rank), self.strategy.microbatch_size, compute_model)
         return (sum(times.forward) + sum(times.backward)) / placement.speed(rank)
+
+
+@describes(ABSSGD)
+class ABSSGDClaims(Claims):
+    """The results that `abs_sgd` must reproduce."""
+
+    matches_single_process = False
 
 
 class ABSSGDWorker(Worker):

@@ -51,7 +51,9 @@ from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     SharedModel,
 )
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
 from geartrain.training.core.compute_accounting import copy_or_simulate_copy
@@ -127,10 +129,20 @@ class ADPSGD(AccumulationOptions, Strategy):
     def bind(self, ctx: Context, task: Task) -> Worker:
         return ADPSGDWorker(self, ctx, task)
 
-    def cost(
+
+@describes(ADPSGD)
+class ADPSGDCostModel(CostModel):
+    """The cost of a step of `adpsgd`."""
+
+    strategy: ADPSGD
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        replica_groups = assign_replica_groups(placement.nodes[: placement.num_workers], hierarchical=self.hierarchical)
+        strategy = self.strategy
+        replica_groups = assign_replica_groups(
+            placement.nodes[: placement.num_workers], hierarchical=strategy.hierarchical
+        )
         leaders = [members[0] for members in replica_groups]
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         sent = [Traffic()] * placement.num_ranks
@@ -138,14 +150,14 @@ class ADPSGD(AccumulationOptions, Strategy):
         intra_node_seconds += grouped_collective_cost("broadcast", placement, workload, replica_groups, sent)
         copy_seconds = cost_terms.memory_bound_op_time(placement, 2, 1, workload, compute_model)
         step = compute.forward_backward + compute.update + copy_seconds + intra_node_seconds
-        exchange_seconds = exchange_time(placement, leaders, workload.gradient_bytes, self.graph)
+        exchange_seconds = exchange_time(placement, leaders, workload.gradient_bytes, strategy.graph)
         min_step_time = 0.0
-        if self.steps_per_average is not None:
-            min_step_time = exchange_seconds / self.steps_per_average
+        if strategy.steps_per_average is not None:
+            min_step_time = exchange_seconds / strategy.steps_per_average
         exchanges_by_leader = self._model_exchanges_per_step(leaders, max(step, min_step_time), exchange_seconds)
         for leader, exchanges in exchanges_by_leader.items():
             sent[leader] += Traffic(nbytes=exchanges * workload.gradient_bytes, messages=exchanges)
-        mixing_matrix = gossip_graphs.expected_pairwise_mixing_matrix(self.graph, len(leaders))
+        mixing_matrix = gossip_graphs.expected_pairwise_mixing_matrix(strategy.graph, len(leaders))
         gap = gossip_graphs.spectral_gap(mixing_matrix)
         return Cost(
             compute=compute.forward_backward + compute.update + copy_seconds,
@@ -159,7 +171,7 @@ class ADPSGD(AccumulationOptions, Strategy):
             notes=(
                 f"an exchange sends exactly {workload.gradient_bytes} bytes each way; "
                 "the exchanges per step and the time waited for them are estimated without contention for a peer",
-                f"spectral gap {gap:.4g} for {len(leaders)} replica group(s) on {self.graph} (mean mixing matrix): "
+                f"spectral gap {gap:.4g} for {len(leaders)} replica group(s) on {strategy.graph} (mean mixing matrix): "
                 f"an exchange leaves at most {1 - gap:.4g} of the squared consensus distance on average",
             ),
         )
@@ -171,9 +183,10 @@ class ADPSGD(AccumulationOptions, Strategy):
 
         Both the exchanges that a rank starts and those that it answers count.
         """
-        partners = gossip_graphs.bipartite_gossip_peers(self.graph, len(leaders))
+        strategy = self.strategy
+        partners = gossip_graphs.bipartite_gossip_peers(strategy.graph, len(leaders))
         counts = dict.fromkeys(leaders, 0.0)
-        max_exchanges = inf if self.averages_per_step is None else self.averages_per_step
+        max_exchanges = inf if strategy.averages_per_step is None else strategy.averages_per_step
         for active, peers in enumerate(partners):
             if not peers:  # a passive worker
                 continue

@@ -15,7 +15,9 @@ from torch.optim import Optimizer
 from geartrain.comm.exchange_options import AllReduceAlgorithm
 from geartrain.comm.gradients.grad_reduce import make_grad_reducer
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.step_cost import sum_traffic_by_rank
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -23,7 +25,7 @@ from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
+from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Positive, Size
 from geartrain.training.strategy_api import (
     Batches,
@@ -38,6 +40,7 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,17 +123,18 @@ class AdaScale(Strategy):
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         return AdaScaleHooks(self, ctx, loop)
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(AdaScale(exchange="ring"), "equals", AdaScale()),
-            Equivalence(AdaScale(bucket_size=None, overlap=False), "equals", AdaScale()),
-        )
 
-    def cost(
+@describes(AdaScale)
+class AdaScaleCostModel(CostModel):
+    """The cost of a step of `adascale`."""
+
+    strategy: AdaScale
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        sync_cost = self.ddp.cost(workload, placement, batch, compute_model)
-        if placement.num_workers * self.num_microbatches == 1:
+        sync_cost = CostModel.of(self.strategy.ddp).step_cost(workload, placement, batch, compute_model)
+        if placement.num_workers * self.strategy.num_microbatches == 1:
             return sync_cost
         size = max(workload.element_size, 4)  # The squared norm is summed in at least float32.
         seconds, traffic = native_collective_cost(placement, "all_reduce", size, size)
@@ -149,16 +153,17 @@ class AdaScale(Strategy):
         In all but the last accumulation step, gradients are allocated in addition to the buckets. Squares are computed
         one bucket at a time.
         """
+        strategy = self.strategy
         local_batch_size = max(cost_terms.local_batch_sizes(placement, batch))
-        microbatch_size = math.ceil(local_batch_size / self.num_microbatches)
+        microbatch_size = math.ceil(local_batch_size / strategy.num_microbatches)
         gradient_bytes = workload.gradient_bytes
-        bucket_bytes = min(gradient_bytes, self.bucket_size or gradient_bytes)
-        accumulates = self.num_microbatches > 1
+        bucket_bytes = min(gradient_bytes, strategy.bucket_size or gradient_bytes)
+        accumulates = strategy.num_microbatches > 1
         added_bytes = gradient_bytes if accumulates else 0
         return cost_terms.worker_memory(
             workload,
             microbatch_size,
-            gradients=cost_terms.gradient_storage(self.overlap or accumulates),
+            gradients=cost_terms.gradient_storage(strategy.overlap or accumulates),
             post_backward_temporaries=bucket_bytes,
             added=added_bytes,
         )
@@ -168,12 +173,23 @@ class AdaScale(Strategy):
 
         AdaScale needs the norm of each micro-batch's gradient and that of their mean.
         """
-        numel = (self.num_microbatches + 1) * workload.num_parameters
+        numel = (self.strategy.num_microbatches + 1) * workload.num_parameters
         # Each gradient is squared, summed and added to the total. The mean is squared in a few large buckets.
-        num_kernels = 3 * self.num_microbatches * len(workload.parameters)
+        num_kernels = 3 * self.strategy.num_microbatches * len(workload.parameters)
         nbytes = 3 * numel * workload.element_size
         op_cost = OpCost("squares", flop=2 * numel, nbytes=nbytes, dtype=workload.dtype, num_kernels=num_kernels)
         return cost_terms.slowest_op_time(op_cost, placement, compute_model)
+
+
+@describes(AdaScale)
+class AdaScaleClaims(Claims):
+    """The results that `adascale` must reproduce."""
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(AdaScale(exchange="ring"), "equals", AdaScale()),
+            Equivalence(AdaScale(bucket_size=None, overlap=False), "equals", AdaScale()),
+        )
 
 
 @dataclass

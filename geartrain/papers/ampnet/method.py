@@ -16,6 +16,7 @@ from geartrain.papers.ampnet.executor import DataflowExecutor, MicrobatchLoss
 from geartrain.papers.ampnet.messages import MessageKind, MessageTransport
 from geartrain.papers.ampnet.model_check import verify_gradients_match_autograd
 from geartrain.papers.ampnet.placement import SubmodulePlacement, UpdateUnit
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.pipeline_stages import draw_seed
 from geartrain.training.batch_split import shard_range
@@ -26,6 +27,7 @@ from geartrain.training.core.strategy import Paper, Requirements, Roles, Strateg
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
 from geartrain.training.task.rng import seed_rng
+from geartrain.tuning.conformance.claims import Claims
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +76,6 @@ class AMPNet(Strategy):
     )
     effect = "asynchronous"
     requirements = Requirements(real_batches=True, sequential_model=True, modules=True)
-    matches_single_process = False
     attach_unsupported_reason = "it calls the model's submodules itself, on different workers"
 
     num_microbatches: Count = 8
@@ -109,6 +110,13 @@ class AMPNet(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return AMPNetWorker(ctx, task, self)
+
+
+@describes(AMPNet)
+class AMPNetClaims(Claims):
+    """The results that `ampnet` must reproduce."""
+
+    matches_single_process = False
 
 
 class AMPNetWorker(Worker):

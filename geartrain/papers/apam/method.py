@@ -16,7 +16,9 @@ from geartrain.papers.shared.shared_machine import SharedMachine, several_machin
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.asynchronous_server import async_server_step_cost
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Traffic, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.servers.asynchronous import (
     AsyncServerConfig,
     ModelHistory,
@@ -31,6 +33,7 @@ from geartrain.training.core.strategy_options import Momentum, Positive
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.worker import FROZEN_ACCESS
 from geartrain.training.strategy_api import Batches, Context, Service, Stateful, StepResult, Task, Worker
+from geartrain.tuning.conformance.claims import Claims
 
 _KERNELS_PER_UPDATE = {"sgd": 1, "momentum": 2, "adam": 6, "amsgrad": 7}
 _MEMORY_PASSES_PER_UPDATE = {"sgd": 3, "momentum": 6, "adam": 17, "amsgrad": 20}
@@ -99,7 +102,6 @@ class APAM(AsyncServerStrategy):
         venue="arXiv 2002.09095",
         section="algorithm 1; the rule as in the authors' code; the analytical models are derived",
     )
-    matches_single_process = False
 
     rule: Literal["amsgrad", "adam", "momentum", "sgd"] = "amsgrad"
     lr: Positive = 1e-3
@@ -153,12 +155,20 @@ class APAM(AsyncServerStrategy):
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         return (f"the task's optimizer and its parameter groups are replaced by {self.rule} with lr={self.lr:g}",)
 
-    def cost(
+
+@describes(APAM)
+class APAMCostModel(CostModel):
+    """The cost of a step of `apam`."""
+
+    strategy: APAM
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        kernels = _KERNELS_PER_UPDATE[self.rule]
-        passes = _MEMORY_PASSES_PER_UPDATE[self.rule]
-        if self.weight_decay:
+        strategy = self.strategy
+        kernels = _KERNELS_PER_UPDATE[strategy.rule]
+        passes = _MEMORY_PASSES_PER_UPDATE[strategy.rule]
+        if strategy.weight_decay:
             kernels += 1
             passes += 3
         numel = workload.num_parameters
@@ -166,12 +176,12 @@ class APAM(AsyncServerStrategy):
         update = OpCost(
             "update", flop=kernels * numel, nbytes=passes * nbytes, dtype=workload.dtype, num_kernels=kernels
         )
-        if self.shared_memory:
+        if strategy.shared_memory:
             return _shared_memory_cost(update, workload, placement, batch, compute_model)
         server = placement.num_workers
         update_seconds = cost_terms.op_time(update, placement, server, compute_model)
-        history_size = self.max_delay + 1 if self.max_delay else 0
-        config = self.server_config(placement.num_workers)
+        history_size = strategy.max_delay + 1 if strategy.max_delay else 0
+        config = strategy.server_config(placement.num_workers)
         return async_server_step_cost(
             config,
             update_seconds,
@@ -182,6 +192,13 @@ class APAM(AsyncServerStrategy):
             state_bytes=3 * nbytes,  # m, v and vhat are allocated for every rule.
             history_size=history_size,
         )
+
+
+@describes(APAM)
+class APAMClaims(Claims):
+    """The results that `apam` must reproduce."""
+
+    matches_single_process = False
 
 
 def _shared_memory_cost(

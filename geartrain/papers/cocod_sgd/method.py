@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.conformance.core_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +73,11 @@ class CoCoDSGD(LocalSGD):
         if self.delay is None:
             return self.period // self.fragments
         return self.delay
+
+
+@describes(CoCoDSGD)
+class CoCoDSGDClaims(LocalSGDClaims):
+    """The results that `cocod_sgd` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(CoCoDSGD(period=2), "equals", LocalSGD(period=2, delay=2)),)

@@ -7,11 +7,14 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from geartrain.papers.shared.baselines import equals_baseline
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Range
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.conformance.core_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +73,11 @@ class DaSGD(LocalSGD):
     delay: int = 1
     local_weight: Annotated[float, Range(0, 1)] = 0.25
     merge: Literal["displacement", "blend"] = "blend"
+
+
+@describes(DaSGD)
+class DaSGDClaims(LocalSGDClaims):
+    """The results that `dasgd` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         fully_delayed = DaSGD(period=5, delay=5, local_weight=0.0, merge="displacement")

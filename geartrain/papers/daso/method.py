@@ -20,6 +20,7 @@ from geartrain.papers.shared.baselines import equals_baseline
 from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
 from geartrain.simulator.costs import local_sgd as cost
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.local_sgd import LocalSGDCostModel
 from geartrain.simulator.costs.terms import (
     DEFAULT_COMPUTE,
     ComputeModel,
@@ -29,14 +30,17 @@ from geartrain.simulator.costs.terms import (
     Workload,
     sum_traffic,
 )
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import Bucket, bucket_layouts, trainable_parameters
 from geartrain.training.core.compute_accounting import repeatable_hook
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.strategy_api import Context, GradientSyncHooks, NoOpHooks, StepHooks, TrainingLoop
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.conformance.core_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,7 +116,6 @@ class DASO(ScheduledLocalSGD):
         section="abstract, introduction and the authors' code, whose defaults these are",
     )
     needs_dense_gradients = True
-    cost_includes_accumulation = False
     refused_options: ClassVar[Mapping[str, str]] = {
         "fragments": "its schedule is for the whole model",
         "local_weight": "it derives that weight from the delay and the number of machines",
@@ -129,7 +132,7 @@ class DASO(ScheduledLocalSGD):
     bucket_size: Size | None = DEFAULT_BUCKET_SIZE
 
     @property
-    def matches_single_process(self) -> bool:
+    def is_plain_on_one_worker(self) -> bool:
         return self.takes_the_mean and self.inner_optimizer == "task"  # a single machine does not merge
 
     @property
@@ -152,40 +155,53 @@ class DASO(ScheduledLocalSGD):
         """Return whether models are exchanged. On a single machine, only an outer optimizer needs rounds."""
         return num_nodes > 1 or not self.takes_the_mean
 
-    def cost(
+
+@describes(DASO)
+class DASOCostModel(LocalSGDCostModel):
+    """The cost of a step of `daso`."""
+
+    strategy: DASO
+    includes_accumulation = False
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         """Estimate the time, traffic and memory of a mean training step, outside warm-up and cool-down.
 
         A node's workers take turns in the inter-node all-reduce, so its traffic is averaged over them.
         """
+        strategy = self.strategy
         workload = self.trained_workload(workload)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        turns = rotate_node_leaders(placement.nodes[: placement.num_workers], self)
+        turns = rotate_node_leaders(placement.nodes[: placement.num_workers], strategy)
         num_nodes = len(turns[0])
-        has_rounds = self.has_rounds(num_nodes)
+        has_rounds = strategy.has_rounds(num_nodes)
 
         # Within a node: an all-reduce per bucket, of which backward hides a part.
-        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
+        groups, numels = cost_terms.plan_buckets(workload, strategy.bucket_size)
         buckets = [intra_node_collective_cost(placement, "all_reduce", n, workload.element_size) for n in numels]
         bucket_seconds = [seconds for seconds, _ in buckets]
         intra_node_exposed = cost_terms.exposed_comm_time(compute, workload, groups, bucket_seconds, overlap=True)
         step_seconds = compute.forward_backward + intra_node_exposed + compute.update
-        reducing_steps = self.period
+        reducing_steps = strategy.period
         if num_nodes > 1:
-            reducing_steps = sum(map(self.initial_sync_schedule.should_all_reduce_gradients, range(self.period)))
+            reducing_steps = sum(
+                map(strategy.initial_sync_schedule.should_all_reduce_gradients, range(strategy.period))
+            )
         traffic = [sent for _, sent in buckets] * reducing_steps * len(turns)
 
         # Between nodes: local SGD among each turn's leaders, without overlap so far, and then their broadcasts.
         rounds: tuple[cost.RoundProfile, ...] = ()
         if placement.num_workers > 1 or has_rounds:
-            local_weight = merge_weight(self.delay, num_nodes)
-            rounds = cost.profile_rounds(workload, self.create_fragments, local_weight, cache_key=(self, num_nodes))
+            local_weight = merge_weight(strategy.delay, num_nodes)
+            rounds = cost.profile_rounds(
+                workload, strategy.create_fragments, local_weight, cache_key=(strategy, num_nodes)
+            )
         if not has_rounds:
             rounds = tuple(replace(profile, buckets=(), op_costs=()) for profile in rounds)
         num_broadcasts = 0
         if has_rounds:
-            num_broadcasts = 2 if self.local_skip > 1 and self.delay and num_nodes > 1 else 1
+            num_broadcasts = 2 if strategy.local_skip > 1 and strategy.delay and num_nodes > 1 else 1
         costs = []
         broadcast_seconds = 0.0
         for turn, leaders in enumerate(turns):
@@ -196,7 +212,7 @@ class DASO(ScheduledLocalSGD):
                     compute,
                     compute_model,
                     rounds,
-                    self,
+                    strategy,
                     period=1,  # so that it gives the totals of a round
                     delay=0,
                     warmup=0,
@@ -209,22 +225,27 @@ class DASO(ScheduledLocalSGD):
             seconds, sent = intra_node_collective_cost(placement, "broadcast", workload.num_parameters, size, turn)
             broadcast_seconds += num_broadcasts * seconds / len(turns)
             traffic += [sent] * num_broadcasts
-        sent = [total.amortized(self.period * len(turns)) for total in sum_traffic(traffic, placement.num_workers)]
+        sent = [total.amortized(strategy.period * len(turns)) for total in sum_traffic(traffic, placement.num_workers)]
         inter_node_seconds = fmean(each.exposed_communication for each in costs)
-        inter_node_exposed = max(0.0, inter_node_seconds - self.delay * step_seconds)
+        inter_node_exposed = max(0.0, inter_node_seconds - strategy.delay * step_seconds)
 
         exposed = reducing_steps * intra_node_exposed + inter_node_exposed + broadcast_seconds
         communication = reducing_steps * sum(bucket_seconds) + inter_node_seconds + broadcast_seconds
         plain_step = compute.forward_backward + compute.update
         return replace(
             costs[0],
-            compute=plain_step + (costs[0].compute - plain_step) / self.period,
-            codec=costs[0].codec / self.period,
-            exposed_communication=exposed / self.period,
-            hidden_communication=max(0.0, communication - exposed) / self.period,
+            compute=plain_step + (costs[0].compute - plain_step) / strategy.period,
+            codec=costs[0].codec / strategy.period,
+            exposed_communication=exposed / strategy.period,
+            hidden_communication=max(0.0, communication - exposed) / strategy.period,
             sent=tuple(sent),
-            notes=("between warm-up and cool-down",) if self.warmup or self.cooldown else (),
+            notes=("between warm-up and cool-down",) if strategy.warmup or strategy.cooldown else (),
         )
+
+
+@describes(DASO)
+class DASOClaims(LocalSGDClaims):
+    """The results that `daso` must reproduce."""
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         """Return the configurations in which DASO trains like another strategy, given one worker per machine.

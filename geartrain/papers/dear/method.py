@@ -46,6 +46,7 @@ from geartrain.papers.shared.deferred_update_cost import (
 )
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import make_time_estimator
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import (
     DEFAULT_COMPUTE,
     ComputeModel,
@@ -55,14 +56,17 @@ from geartrain.simulator.costs.terms import (
     Workload,
     sum_traffic,
 )
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.simulator.step_cost import sum_traffic_by_rank
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Requirements, TrainingEffect
+from geartrain.training.core.strategy import OnResize, Paper, Requirements, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Size
+from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.tuning.search_space import SearchSpace
 
 if TYPE_CHECKING:
     from geartrain.comm.exchange.parts import ExchangeParts
@@ -118,10 +122,6 @@ class DeAR(CodecOptions, CheckpointingStrategy):
     )
     needs_dense_gradients = True
     requirements = Requirements(attachable=True, whole_model=True)
-    search_space = {
-        "bucket_size": (5 * 2**20, 25 * 2**20, 50 * 2**20, 100 * 2**20),
-        "exchange": ("native", "ring"),
-    }
 
     bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     modules_per_bucket: Count | None = None
@@ -140,7 +140,7 @@ class DeAR(CodecOptions, CheckpointingStrategy):
         is_tunable = size is not None and _MIN_TUNED_BUCKET_BYTES <= size <= _MAX_TUNED_BUCKET_BYTES
         if self.tune and not is_tunable:
             raise StrategyError("dear: tune=true needs a bucket_size to start from, between 1 MB and 100 MB")
-        if self._is_encoded:
+        if self.is_encoded:
             self.exchange_parts.check_num_workers(1)
             if self.tune or self.exchange != "native":
                 raise StrategyError(
@@ -149,7 +149,8 @@ class DeAR(CodecOptions, CheckpointingStrategy):
                 )
 
     @property
-    def _is_encoded(self) -> bool:
+    def is_encoded(self) -> bool:
+        """Whether gradients pass through a codec."""
         return self.has_codec_options or self.aggregator != "mean"
 
     @property
@@ -161,16 +162,16 @@ class DeAR(CodecOptions, CheckpointingStrategy):
 
     @property
     def effect(self) -> TrainingEffect:
-        return "lossy" if self._is_encoded else "exact"
+        return "lossy" if self.is_encoded else "exact"
 
     @property
     def on_resize(self) -> OnResize:
-        return "own" if self._is_encoded else "equal"
+        return "own" if self.is_encoded else "equal"
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         from geartrain.training.checkpoint.resharding import reshard_exchange_state
 
-        if self._is_encoded:
+        if self.is_encoded:
             return reshard_exchange_state(states, rank, num_workers)
         return super().reshard_state(states, rank, num_workers)
 
@@ -186,7 +187,7 @@ class DeAR(CodecOptions, CheckpointingStrategy):
         self._reject_checkpointing_in_attach()
         if ctx.num_workers == 1:
             return NoOpHooks()
-        if self._is_encoded:
+        if self.is_encoded:
             parts = self.exchange_parts
             bucket_size = self.bucket_size if self.modules_per_bucket is None else None
             encoded = EncodedDeARReducer(
@@ -212,26 +213,23 @@ class DeAR(CodecOptions, CheckpointingStrategy):
 
         return blocked_overlap_warnings(task, "the all-gathers do not overlap with forward")
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        if self._is_encoded:
-            return ()
-        return (
-            Equivalence(DeAR(), "equals", DDP()),
-            Equivalence(DeAR(bucket_size=None), "equals", DDP()),
-            Equivalence(DeAR(modules_per_bucket=1), "equals", DDP()),
-            Equivalence(DeAR(modules_per_bucket=1, exchange="ring"), "equals", DDP(exchange="ring")),
-            Equivalence(DeAR(bucket_size=None, exchange="ring"), "equals", DDP(exchange="ring")),
-        )
 
-    def cost(
+@describes(DeAR)
+class DeARCostModel(CostModel):
+    """The cost of a step of `dear`."""
+
+    strategy: DeAR
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        workload = checkpointed_workload(workload, self.activation_checkpoint)
+        strategy = self.strategy
+        workload = checkpointed_workload(workload, strategy.activation_checkpoint)
         if placement.num_workers == 1:
-            return Single().cost(workload, placement, batch, compute_model)
+            return CostModel.of(Single()).step_cost(workload, placement, batch, compute_model)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        bucket_size = self.bucket_size if self.modules_per_bucket is None else None
-        groups = bucket_parameters_by_module(workload, bucket_size, self.modules_per_bucket)
+        bucket_size = strategy.bucket_size if strategy.modules_per_bucket is None else None
+        groups = bucket_parameters_by_module(workload, bucket_size, strategy.modules_per_bucket)
         cost_by_numel: dict[int, _BucketCommCost] = {}  # Repeated layers give many groups of the same size.
         group_costs = []
         for group in groups:
@@ -281,12 +279,13 @@ class DeAR(CodecOptions, CheckpointingStrategy):
 
         With `exchange="measured"`, the faster of the backend's collectives and geartrain's ring is assumed.
         """
-        if self._is_encoded:
+        strategy = self.strategy
+        if strategy.is_encoded:
             return self._encoded_bucket_cost(numel, workload, placement, compute_model)
-        if self.exchange == "native":
+        if strategy.exchange == "native":
             return _native_bucket_cost(numel, workload, placement)
         ring = _ring_bucket_cost(numel, workload, placement, compute_model)
-        if self.exchange == "ring":
+        if strategy.exchange == "ring":
             return ring
         native = _native_bucket_cost(numel, workload, placement)
         if pick_faster_collective(native_seconds=native.seconds, ring_seconds=ring.seconds) == "ring":
@@ -300,7 +299,7 @@ class DeAR(CodecOptions, CheckpointingStrategy):
 
         estimate_time = make_time_estimator(placement, compute_model)
         dtype = workload.gradient_dtype or workload.dtype
-        cost = reduction_cost(self, ((numel,),), dtype, placement, estimate_time, is_weighted=True)
+        cost = reduction_cost(self.strategy, ((numel,),), dtype, placement, estimate_time, is_weighted=True)
         return _BucketCommCost(
             "native",
             reduce_scatter_seconds=cost.scale_comm_time,
@@ -314,14 +313,42 @@ class DeAR(CodecOptions, CheckpointingStrategy):
 
     def _cost_notes(self, group_costs: Sequence[_BucketCommCost]) -> list[str]:
         notes = []
-        if self.exchange == "measured":
+        if self.strategy.exchange == "measured":
             rings = len([cost for cost in group_costs if cost.implementation == "ring"])
             notes.append(
                 f"exchange=measured: the analytical model chooses ring for {rings} bucket(s); a run chooses by timing"
             )
-        if self.tune:
+        if self.strategy.tune:
             notes.append("tune=true: predicted for the initial bucket_size, without the messages of tuning")
         return notes
+
+
+@describes(DeAR)
+class DeARSearchSpace(SearchSpace):
+    """What the searches try for `dear`."""
+
+    options = {
+        "bucket_size": (5 * 2**20, 25 * 2**20, 50 * 2**20, 100 * 2**20),
+        "exchange": ("native", "ring"),
+    }
+
+
+@describes(DeAR)
+class DeARClaims(Claims):
+    """The results that `dear` must reproduce."""
+
+    strategy: DeAR
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        if self.strategy.is_encoded:
+            return ()
+        return (
+            Equivalence(DeAR(), "equals", DDP()),
+            Equivalence(DeAR(bucket_size=None), "equals", DDP()),
+            Equivalence(DeAR(modules_per_bucket=1), "equals", DDP()),
+            Equivalence(DeAR(modules_per_bucket=1, exchange="ring"), "equals", DDP(exchange="ring")),
+            Equivalence(DeAR(bucket_size=None, exchange="ring"), "equals", DDP(exchange="ring")),
+        )
 
 
 @dataclass(frozen=True)

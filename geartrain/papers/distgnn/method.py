@@ -24,12 +24,14 @@ from geartrain.papers.shared.graph.message_passing import (
 )
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.papers.shared.graph.task import GRAPH_TASKS, GraphTask
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.compute_accounting import untimed
-from geartrain.training.core.strategy import Equivalence, Paper, Strategy, TrainingEffect
+from geartrain.training.core.strategy import Paper, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
 from geartrain.training.task.evaluation import isolated_evaluation
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _DEFAULT_DELAY = 5
 
@@ -79,7 +81,6 @@ class DistGNN(Strategy):
     )
     task_kind = GRAPH_TASKS
     on_resize = "equal"
-    matches_single_process = False  # the fused aggregation rounds differently
     attach_unsupported_reason = "it partitions the graph of a GraphTask"
 
     exchange: AggregateExchange = "exact"
@@ -125,10 +126,18 @@ class DistGNN(Strategy):
         """Keep the model and optimizer on resize, but drop the stale neighbor sums of the old graph partitions."""
         return {key: value for key, value in states[0].items() if key != "delayed"}
 
+
+@describes(DistGNN)
+class DistGNNClaims(Claims):
+    """The results that `distgnn` must reproduce."""
+
+    strategy: DistGNN
+    matches_single_process = False  # the fused aggregation rounds differently
+
     def equivalences(self) -> tuple[Equivalence, ...]:
-        if self.exchange == "exact":
+        if self.strategy.exchange == "exact":
             return ()
-        return (Equivalence(self, "equals", DistGNN(), num_workers=1),)
+        return (Equivalence(self.strategy, "equals", DistGNN(), num_workers=1),)
 
 
 class GraphPartitionWorker(TaskWorker):

@@ -13,7 +13,9 @@ from torch import Tensor
 from geartrain.comm.averaging.node_groups import create_node_groups, group_ranks_by_node
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.asynchronous_server import GradientPushInterval, async_server_step_cost
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.servers.asynchronous import (
     AsyncServerClient,
@@ -121,19 +123,26 @@ class DPSGDHybrid(AccumulationOptions, Strategy):
         _, _, flat = build_flat_model(ctx, task)
         return AsyncServerService(_SERVER_CONFIG, ctx, flat, DeltaSumServerOptimizer(flat))
 
-    def cost(
+
+@describes(DPSGDHybrid)
+class DPSGDHybridCostModel(CostModel):
+    """The cost of a step of `dpsgd_hybrid`."""
+
+    strategy: DPSGDHybrid
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         """Estimate a step, assuming identical machines and no memory contention between their workers."""
         if placement.num_workers == 1:
-            return Single().cost(workload, placement, batch, compute_model)
+            return CostModel.of(Single()).step_cost(workload, placement, batch, compute_model)
         update_seconds = cost_terms.reduce_time(
             placement, placement.num_workers, workload.num_parameters, workload, compute_model
         )
         ranks_by_node = group_ranks_by_node(placement.nodes[: placement.num_workers])
         push_round = GradientPushInterval(
             pushing_ranks=[workers[0] for workers in ranks_by_node],
-            steps=self.period,
+            steps=self.strategy.period,
             local_update_time=cost_terms.slowest_worker_compute(workload, placement, batch, compute_model).update,
             # Computing the delta takes three passes over the model, and saving the reply takes two.
             prepare_time=cost_terms.memory_bound_op_time(placement, 5, 2, workload, compute_model),

@@ -21,15 +21,19 @@ from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
 from geartrain.papers.shared.parameter_order import parameters_per_module
 from geartrain.simulator.costs import local_sgd as cost
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.local_sgd import LocalSGDCostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.membership import Members
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements
+from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.conformance.core_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,17 +125,25 @@ class DreamDDP(ScheduledLocalSGD):
     def create_fragment(self, parameters: Sequence[nn.Parameter]) -> Fragment:
         return self.create_fragments(parameters)[0]
 
-    def cost(
+
+@describes(DreamDDP)
+class DreamDDPCostModel(LocalSGDCostModel):
+    """The cost of a step of `dreamddp`."""
+
+    strategy: DreamDDP
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         """Estimate the time, traffic and memory of a mean training step, after the initial profiling steps.
 
         Which layers are averaged in which step is chosen from predicted instead of measured times.
         """
+        strategy = self.strategy
         if placement.num_workers == 1:
-            return super().cost(workload, placement, batch, compute_model)
+            return super().step_cost(workload, placement, batch, compute_model)
         workload = self.trained_workload(workload)
-        compute = cost.local_step_times(workload, placement, batch, compute_model, self.num_microbatches)
+        compute = cost.local_step_times(workload, placement, batch, compute_model, strategy.num_microbatches)
         layers = _parameter_indices_by_layer(workload)
         ready = cost_terms.grad_ready_times(compute, workload, layers)
 
@@ -139,9 +151,11 @@ class DreamDDP(ScheduledLocalSGD):
             indices = tuple(index for layer in bucket for index in layers[layer])
 
             def create_fragments(parameters: Sequence[nn.Parameter]) -> dict[int, Fragment]:
-                return self.create_fragments([parameters[index] for index in indices])
+                return strategy.create_fragments([parameters[index] for index in indices])
 
-            return cost.profile_rounds(workload, create_fragments, self.local_weight, cache_key=(self, indices))[0]
+            return cost.profile_rounds(
+                workload, create_fragments, strategy.local_weight, cache_key=(strategy, indices)
+            )[0]
 
         def without_overlap(buckets: Buckets, period: int = 1) -> Cost:
             return cost.mean_step_cost(
@@ -150,42 +164,49 @@ class DreamDDP(ScheduledLocalSGD):
                 compute,
                 compute_model,
                 [profile(bucket) for bucket in buckets],
-                self,
+                strategy,
                 period=period,
                 delay=0,
-                warmup=self.warmup,
-                accumulates=self.num_microbatches > 1,
+                warmup=strategy.warmup,
+                accumulates=strategy.num_microbatches > 1,
             )
 
-        schedule = even_schedule(len(layers), self.period)
-        if self.schedules_layers_by_profiling:
+        schedule = even_schedule(len(layers), strategy.period)
+        if strategy.schedules_layers_by_profiling:
             numels = [sum(workload.parameters[index].numel for index in layer) for layer in layers]
             timed = {numel: [layer] for layer, numel in enumerate(numels)}  # the sizes that training measures
             timed[sum(numels)] = list(range(len(layers)))
             costs = [without_overlap([bucket]) for bucket in timed.values()]
             times = [each.exposed_communication + each.codec for each in costs]
             all_reduce_time = interpolate_all_reduce_time(list(timed), times)
-            schedule = search_schedule(ready, numels, all_reduce_time, self.period, fill=self.schedule == "filled")
+            schedule = search_schedule(
+                ready, numels, all_reduce_time, strategy.period, fill=strategy.schedule == "filled"
+            )
 
-        total = without_overlap([bucket for buckets in schedule for bucket in buckets], self.period)
+        total = without_overlap([bucket for buckets in schedule for bucket in buckets], strategy.period)
         exposed = total.exposed_communication
-        if self.schedule != "waited":
+        if strategy.schedule != "waited":
             exposed = 0.0
             for buckets in schedule:
                 start_times = [max(ready[layer] for layer in bucket) for bucket in buckets]
                 durations = [without_overlap([bucket]).exposed_communication for bucket in buckets]
                 end_time = cost_terms.queued_transfers_finish_time(start_times, durations)
-                exposed += max(0.0, end_time - compute.forward_backward) / self.period
+                exposed += max(0.0, end_time - compute.forward_backward) / strategy.period
         memory = dict(without_overlap(_distinct_buckets(schedule)).memory)
-        if self.schedules_layers_by_profiling:
+        if strategy.schedules_layers_by_profiling:
             memory["averaging"] += max(4, workload.element_size) * workload.num_parameters
         return replace(
             total,
             exposed_communication=exposed,
             hidden_communication=max(0.0, total.exposed_communication - exposed),
             memory=memory,
-            notes=(f"after step {self.profiling_steps}",) if self.profiling_steps else (),
+            notes=(f"after step {strategy.profiling_steps}",) if strategy.profiling_steps else (),
         )
+
+
+@describes(DreamDDP)
+class DreamDDPClaims(LocalSGDClaims):
+    """The results that `dreamddp` must reproduce."""
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         waited = DreamDDP(period=1, schedule="waited")

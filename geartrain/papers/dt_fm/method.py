@@ -17,12 +17,14 @@ from geartrain.papers.dt_fm.placement_cost import (
     pairwise_latency_and_bandwidth,
 )
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.simulator.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.layout import schedule_accepts_microbatches
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.layout_search.base import PipelineLayoutSearch
 from geartrain.tuning.layout_search.evaluator import (
     LayoutEvaluator,
@@ -30,6 +32,7 @@ from geartrain.tuning.layout_search.evaluator import (
     fit_with_gradient_accumulation,
 )
 from geartrain.tuning.layout_search.space import CandidateLayout
+from geartrain.tuning.search_space import SearchSpace
 
 _MAX_PLACED_LAYOUTS = 2
 _MICROBATCHES_PER_STAGE = 8
@@ -74,7 +77,6 @@ class DTFM(PipelineLayoutSearch):
         section="cost model and scheduling algorithm",
     )
     scope = "placement"
-    plan_order = 4
 
     schedule: Literal["1f1b", "gpipe", "zero_bubble"] | None = None
     trials: int = 100
@@ -191,6 +193,18 @@ class DTFM(PipelineLayoutSearch):
             for order in self.search_device_placements(pipeline, evaluator):
                 placed.append(replace(pipeline, rank_order=order))
         return placed
+
+
+@describes(DTFM)
+class DTFMSearchSpace(SearchSpace):
+    """What the searches try for `dt_fm`."""
+
+    plan_order = 4
+
+
+@describes(DTFM)
+class DTFMClaims(Claims):
+    """The results that `dt_fm` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(DTFM(), "close", DDP(), tolerance=1e-5),)

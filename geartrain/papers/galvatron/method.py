@@ -10,12 +10,15 @@ from typing import Literal
 from geartrain.papers.galvatron.layer_costs import LayerCostModel
 from geartrain.papers.galvatron.per_layer_search import PerLayerSearch
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.layout import schedule_accepts_microbatches
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.layout_search.base import PipelineLayoutSearch
 from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
 from geartrain.tuning.layout_search.space import CandidateLayout
+from geartrain.tuning.search_space import SearchSpace
 
 _MAX_COUNTS_PER_DEGREE = 5
 """Number of micro-batch counts whose layers fit that are tried at each pipeline degree."""
@@ -56,7 +59,6 @@ class Galvatron(PipelineLayoutSearch):
         section="abstract and code",
     )
     scope = "layers"
-    plan_order = 3
 
     schedule: Literal["1f1b", "gpipe", "zero_bubble"] = "1f1b"
     extended: bool = True
@@ -106,6 +108,18 @@ class Galvatron(PipelineLayoutSearch):
             replace(self, pp=pp, schedule="1f1b" if schedule == "interleaved" else schedule)
             for pp, schedule in schedules.items()
         ]
+
+
+@describes(Galvatron)
+class GalvatronSearchSpace(SearchSpace):
+    """What the searches try for `galvatron`."""
+
+    plan_order = 3
+
+
+@describes(Galvatron)
+class GalvatronClaims(Claims):
+    """The results that `galvatron` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(Galvatron(), "close", DDP(), tolerance=1e-5),)

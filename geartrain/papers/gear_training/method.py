@@ -27,16 +27,19 @@ from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums, Repl
 from geartrain.papers.shared.uneven_pipeline.pass_order import Pass
 from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement, split_sample_ranges
-from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineStrategy
+from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineClaims, UnevenPipelineStrategy
 from geartrain.papers.shared.uneven_pipeline.worker import StageWorker
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, format_split_points
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Equivalence, Paper, Roles
+from geartrain.training.core.strategy import Paper, Roles
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
+from geartrain.tuning.conformance.claims import Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,28 +93,29 @@ class Gear(UnevenPipelineStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.split_points is not None and len(self._split_point_names) != self.gears - 1:
+        if self.split_points is not None and len(self.split_point_names) != self.gears - 1:
             raise StrategyError(
                 f"gear: split_points={self.split_points} does not give {self.gears} gears; name the first module of "
                 "each gear but the first, joined by +"
             )
-        speeds = self._parse_per_stage_option("speeds")
+        speeds = self.parse_per_stage_option("speeds")
         if not any(speeds):
             raise StrategyError(
                 f"gear: with speeds={self.speeds} nothing is ever updated; give at least one gear a nonzero speed"
             )
-        if not all(self._parse_per_stage_option("workers")):
+        if not all(self.parse_per_stage_option("workers")):
             raise StrategyError(
                 f"gear: workers={self.workers} leaves a gear without workers; give each gear at least one"
             )
 
     @property
-    def _split_point_names(self) -> tuple[str, ...]:
+    def split_point_names(self) -> tuple[str, ...]:
+        """The names of the modules at which the model is split."""
         if not self.split_points:
             return ()
         return tuple(self.split_points.split("+"))
 
-    def _parse_per_stage_option(self, option: Literal["speeds", "workers"]) -> tuple[int, ...]:
+    def parse_per_stage_option(self, option: Literal["speeds", "workers"]) -> tuple[int, ...]:
         """Parse an option like `1-4` into one integer per pipeline stage. If it is unset, return its lowest choice."""
         text = getattr(self, option)
         if text is None and option == "speeds":
@@ -128,35 +132,35 @@ class Gear(UnevenPipelineStrategy):
 
     @property
     def freezes_weights(self) -> bool:
-        return 0 in self._parse_per_stage_option("speeds")
+        return 0 in self.parse_per_stage_option("speeds")
 
     def roles(self, num_workers: int) -> Roles:
-        total = sum(self._parse_per_stage_option("workers"))
+        total = sum(self.parse_per_stage_option("workers"))
         if self.workers and total != num_workers:
             raise StrategyError(f"gear: workers={self.workers} adds up to {total}, but there are {num_workers} workers")
         return Roles()
 
-    def _build_schedule(self, num_workers: int) -> MultiratePipelineSchedule:
+    def build_schedule(self, num_workers: int) -> MultiratePipelineSchedule:
         """Return the pipeline schedule for these options. Unset worker counts are equal for all stages."""
         self.roles(num_workers)  # raises if the options do not fit the number of workers
         ranks: list[Ranks]
         if self.workers:
-            bounds = accumulate(self._parse_per_stage_option("workers"), initial=0)
+            bounds = accumulate(self.parse_per_stage_option("workers"), initial=0)
             ranks = [tuple(range(start, stop)) for start, stop in pairwise(bounds)]
         elif num_workers < self.gears:  # adjacent gears share a worker
             ranks = [(gear * num_workers // self.gears,) for gear in range(self.gears)]
         else:
             ranks = [tuple(replicas) for replicas in split_sample_ranges(num_workers, self.gears)]
-        return MultiratePipelineSchedule(ranks=tuple(ranks), speeds=self._parse_per_stage_option("speeds"))
+        return MultiratePipelineSchedule(ranks=tuple(ranks), speeds=self.parse_per_stage_option("speeds"))
 
     def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
-        return self._build_schedule(num_workers).chunk_layout(self._split_point_names)
+        return self.build_schedule(num_workers).chunk_layout(self.split_point_names)
 
     def _list_model_splits(self, workload: Workload, speeds: tuple[int, ...]) -> list[tuple[range, ...]]:
         """Return the splits that the options allow. Raises `StrategyError` if a gear would have nothing to train."""
         users = planning.blocks_of_trainable_parameters(workload)
         if self.split_points:
-            chunks = block_indices_by_chunk(workload, self._split_point_names)
+            chunks = block_indices_by_chunk(workload, self.split_point_names)
             idle_gear = planning.find_idle_gear(chunks, speeds, users)
             if idle_gear is not None:
                 raise _idle_gear_error(idle_gear)
@@ -175,7 +179,7 @@ class Gear(UnevenPipelineStrategy):
         self, workload: Workload, num_workers: int, batch: int
     ) -> list[planning.MultiratePipelinePlan]:
         """Return the candidate model splits, worker counts and per-stage update rates that the options allow."""
-        schedule = self._build_schedule(num_workers)
+        schedule = self.build_schedule(num_workers)
         model_splits = self._list_model_splits(workload, schedule.speeds)
         if self.workers or num_workers < self.gears:
             rank_assignments = [schedule.ranks]
@@ -219,29 +223,44 @@ class Gear(UnevenPipelineStrategy):
         return ("each gear clips its own gradient to max_grad_norm; pipeline clips that of the whole model",)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        schedule = self._build_schedule(ctx.num_workers)
+        schedule = self.build_schedule(ctx.num_workers)
         return MultiratePipelineWorker(ctx, task, self.chunk_layout(ctx.num_workers), schedule)
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        lockstep = Gear(speeds="1-1")
-        # A run has its split and workers filled in. It counts as exact only if a claim names those very options.
-        if set(self._parse_per_stage_option("speeds")) == {1} and self != lockstep:
-            return (Equivalence(self, "close", DDP(), tolerance=1e-5),)
-        return (Equivalence(lockstep, "close", DDP(), num_workers=2, needs_linear_optimizer=True, tolerance=1e-5),)
 
-    def cost(
+@describes(Gear)
+class GearCostModel(CostModel):
+    """The cost of a step of `gear`."""
+
+    strategy: Gear
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        resolved = self.resolve_options(workload, placement, batch, compute_model)
-        schedule = resolved._build_schedule(placement.num_workers)
+        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        schedule = resolved.build_schedule(placement.num_workers)
         num_microbatches = min(schedule.num_microbatches, batch)
         costs = WorkloadStageCostModel(workload, placement, batch, num_microbatches, compute_model)
-        chunks = block_indices_by_chunk(workload, resolved._split_point_names)
+        chunks = block_indices_by_chunk(workload, resolved.split_point_names)
         model = MultiratePipelineCost(costs, chunks, schedule)
         note = f"runs as {resolved}"
         if num_microbatches < schedule.num_microbatches:
             note += f"; but with a batch of {batch}, no gear can have a speed above {batch}"
         return replace(model.step_cost(), notes=(note,))
+
+
+@describes(Gear)
+class GearClaims(UnevenPipelineClaims):
+    """The results that `gear` must reproduce."""
+
+    strategy: Gear
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        strategy = self.strategy
+        lockstep = Gear(speeds="1-1")
+        # A run has its split and workers filled in. It counts as exact only if a claim names those very options.
+        if set(strategy.parse_per_stage_option("speeds")) == {1} and strategy != lockstep:
+            return (Equivalence(strategy, "close", DDP(), tolerance=1e-5),)
+        return (Equivalence(lockstep, "close", DDP(), num_workers=2, needs_linear_optimizer=True, tolerance=1e-5),)
 
 
 def _idle_gear_error(gear: int) -> StrategyError:

@@ -21,12 +21,14 @@ from geartrain.papers.shared.graph.subgraph_check import find_subgraph_output_mi
 from geartrain.papers.shared.graph.task import GRAPH_TASKS, GraphTask
 from geartrain.simulator.capture.op_cost import stored_bytes
 from geartrain.simulator.compute.host_work import host_graph_sampling_cost
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.op_cost import host_device_copy_cost, host_memory_copy_cost
-from geartrain.training.core.strategy import Equivalence, Paper, Strategy
+from geartrain.training.core.strategy import Paper, Strategy
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _UNSUPPORTED_OPTIONS = "a layer has options or hooks that change its aggregation, such as a reversed flow"
 
@@ -69,7 +71,6 @@ class NeighborSampling(Strategy):
     effect = "subgraph"
     task_kind = GRAPH_TASKS
     on_resize = "equal"
-    matches_single_process = False
     attach_unsupported_reason = "it samples the graph of a GraphTask; in your own sampling loop, attach ddp"
 
     fanouts: str = "25-10"
@@ -122,8 +123,16 @@ class NeighborSampling(Strategy):
     def bind(self, ctx: Context, task: Task) -> Worker:
         return SampledGraphWorker(ctx, task, self.fanout_per_hop, self.cache)
 
+
+@describes(NeighborSampling)
+class NeighborSamplingClaims(Claims):
+    """The results that `neighbor_sampling` must reproduce."""
+
+    strategy: NeighborSampling
+    matches_single_process = False
+
     def equivalences(self) -> tuple[Equivalence, ...]:
-        return (Equivalence(replace(self, cache=0.5), "equals", replace(self, cache=0.0)),)
+        return (Equivalence(replace(self.strategy, cache=0.5), "equals", replace(self.strategy, cache=0.0)),)
 
 
 class SampledGraphWorker(TaskWorker):

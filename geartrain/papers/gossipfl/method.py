@@ -12,11 +12,14 @@ from geartrain.comm.averaging.mixing import Mixing
 from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
 from geartrain.papers.gossipfl.peer_selection import PeerSelector
+from geartrain.simulator.costs.dpsgd import DPSGDCostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.decentralized.dpsgd import DPSGD, MixingSchedule
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements
+from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Proportion
 from geartrain.training.strategy_api import Context
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +80,6 @@ class GossipFL(DPSGD):
         section="abstracts, the appendix and the authors' code",
     )
     requirements = Requirements(attachable=True, timing_dependent=True)
-    has_analytical_model = False  # the pairs depend on measured times
 
     order: Literal["combine_then_adapt", "adapt_then_combine"] = "adapt_then_combine"
     codec: CodecName = "random_k"
@@ -98,6 +100,18 @@ class GossipFL(DPSGD):
         density = 1.0 if self.mask is None else self.mask.density
         peers = PeerSelector.from_measurement(ctx, flats, density, self.fast_fraction, window=self.window)
         return PairSchedule(peers, num_replicas)
+
+
+@describes(GossipFL)
+class GossipFLCostModel(DPSGDCostModel):
+    """The cost of a step of `gossipfl`."""
+
+    is_analytical = False  # the pairs depend on measured times
+
+
+@describes(GossipFL)
+class GossipFLClaims(Claims):
+    """The results that `gossipfl` must reproduce."""
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (

@@ -12,10 +12,13 @@ from geartrain.papers.kaldi_ng_sgd.natural_gradient import (
     ModelPreconditioner,
     NaturalGradientOptions,
 )
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements
+from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Positive
 from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.conformance.core_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +86,7 @@ class KaldiNGSGD(LocalSGD):
         return replace(super().requirements, whole_model=True)
 
     @property
-    def matches_single_process(self) -> bool:
+    def is_plain_on_one_worker(self) -> bool:
         return False
 
     def create_hooks(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
@@ -102,6 +105,11 @@ class KaldiNGSGD(LocalSGD):
         super().check_task(task, num_workers)
         if task.autocast == torch.float16:
             raise StrategyError(f"{self.name} cannot precondition a scaled float16 loss; use autocast=torch.bfloat16")
+
+
+@describes(KaldiNGSGD)
+class KaldiNGSGDClaims(LocalSGDClaims):
+    """The results that `kaldi_ng_sgd` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         plain = KaldiNGSGD(period=4, alpha=1e9, max_change=None)

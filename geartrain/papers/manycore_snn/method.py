@@ -17,12 +17,14 @@ from geartrain.common.errors import StrategyError
 from geartrain.papers.manycore_snn.network import SpikingNetwork
 from geartrain.papers.manycore_snn.spike_exchange import SparseSpikes, SpikeExchange
 from geartrain.papers.manycore_snn.task import SPIKING_TASKS
+from geartrain.simulator.descriptions import describes
 from geartrain.training.batch_split import shard_range
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Proportion
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
+from geartrain.tuning.conformance.claims import Claims
 
 # As in the authors' accuracy runs.
 _INITIAL_GRAD_THRESHOLD = -100.0
@@ -69,7 +71,6 @@ class ManycoreSNN(Strategy):
     task_kind = SPIKING_TASKS
     requirements = Requirements(data_dependent=True)
     on_resize = "parts"
-    matches_single_process = False  # sparse sums round differently
     attach_unsupported_reason = "it splits the neurons of a SpikingTask"
 
     max_activity: Proportion = 1.0
@@ -99,6 +100,13 @@ class ManycoreSNN(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return NeuronShardWorker(ctx, task, self.max_activity, self.threshold_warmup)
+
+
+@describes(ManycoreSNN)
+class ManycoreSNNClaims(Claims):
+    """The results that `manycore_snn` must reproduce."""
+
+    matches_single_process = False  # sparse sums round differently
 
 
 class ShardedSpikingNetwork(nn.Module):

@@ -16,6 +16,7 @@ from geartrain.common.options import Option, Placeholder
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.modules import has_gradient_hooks
 from geartrain.papers.msann.multiresolution_weight import MultiResolutionWeight, ProlongationKind
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.backward import first_element
@@ -24,9 +25,10 @@ from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
+from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Range
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, TaskWorker, Worker
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +78,6 @@ class MsANN(Strategy):
     )
     effect = "partial"
     requirements = Requirements(modules=True)
-    matches_single_process = False
     on_resize = "equal"
     attach_unsupported_reason = "it reparametrizes the model and builds one optimizer per level"
 
@@ -123,6 +124,13 @@ class MsANN(Strategy):
         return MultigridWorker(
             ctx, task, self.depth, self.prolongation, self.resolution_level_at_step, self.transfer, self.coarse_init
         )
+
+
+@describes(MsANN)
+class MsANNClaims(Claims):
+    """The results that `msann` must reproduce."""
+
+    matches_single_process = False
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(MsANN(depth=0), "equals", DDP()),)

@@ -18,6 +18,7 @@ from geartrain.papers.msfusion.contrastive_loss import ModelContrastiveLoss, los
 from geartrain.papers.msfusion.exchange import OverlapExchange
 from geartrain.papers.msfusion.neuron_windows import RollingNeuronWindows
 from geartrain.papers.msfusion.width_slicing import SubmodelBuilder, SubmodelSlice
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
@@ -26,11 +27,12 @@ from geartrain.training.core.buckets import find_nonfinite_flag_param
 from geartrain.training.core.compute_accounting import trace_forward, untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
+from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import Count, Positive, Range
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.strategy_api import Batches, Context, Stateful, StepResult, Task, Worker
 from geartrain.training.task.rng import fork_rng
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _NUM_BATCH_NORM_CALIBRATION_BATCHES = 8
 
@@ -87,7 +89,6 @@ class MSFusion(Strategy):
     )
     effect = "partial"
     requirements = Requirements(modules=True)
-    matches_single_process = False
     attach_unsupported_reason = "it builds a narrower copy of the model for each worker"
 
     width: str | float | Sequence[float] = "0.5"
@@ -151,6 +152,13 @@ class MSFusion(Strategy):
             temperature=self.temperature,
         )
         return SubmodelWorker(ctx, task, config)
+
+
+@describes(MSFusion)
+class MSFusionClaims(Claims):
+    """The results that `msfusion` must reproduce."""
+
+    matches_single_process = False
 
     def equivalences(self) -> Sequence[Equivalence]:
         full_width = MSFusion(width=1.0, contrastive_weight=0.0, period=2)

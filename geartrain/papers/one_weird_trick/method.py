@@ -13,7 +13,9 @@ from geartrain.papers.one_weird_trick.forward import (
     find_final_linear_layers,
     verify_head_can_be_sharded,
 )
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.graph.sharded_classifier import (
     classifier_linear_names,
@@ -27,10 +29,12 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.core.strategy import Equivalence, Paper, Strategy, TrainingEffect
+from geartrain.training.core.strategy import Paper, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Positive
 from geartrain.training.layout import ActivationExchange, ParallelLayout, ShardedHead
 from geartrain.training.strategy_api import Batches, Context, Service, StepResult, Task, Worker
+from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.tuning.search_space import SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +80,6 @@ class OneWeirdTrick(Strategy):
     )
     on_resize = "parts"
     attach_unsupported_reason = "it shards the final linear layers and runs their forward and backward passes itself"
-    search_space = {"exchange": ("gather", "interleave")}
 
     exchange: ActivationExchange = "interleave"
     update_every_round: bool = False
@@ -94,7 +97,8 @@ class OneWeirdTrick(Strategy):
     def effect(self) -> TrainingEffect:
         return "partial" if self.update_every_round else "exact"
 
-    def _build_layout(self, linear_layers: Sequence[str], num_workers: int) -> ParallelLayout:
+    def build_layout(self, linear_layers: Sequence[str], num_workers: int) -> ParallelLayout:
+        """Return the parallel layout that shards these linear layers."""
         if not linear_layers:
             raise StrategyError(
                 "one_weird_trick needs a model that ends in trainable nn.Linear layers with inputs of shape "
@@ -114,7 +118,7 @@ class OneWeirdTrick(Strategy):
         check_optimizer_shardable(task.build_optimizer(model), "element", self.name)
         if self.update_every_round:
             check_optimizer_shardable(task.build_optimizer(model), "partial_steps", self.name)
-        layout = self._build_layout(find_final_linear_layers(task, model), num_workers)
+        layout = self.build_layout(find_final_linear_layers(task, model), num_workers)
         assert layout.head is not None
         verify_head_can_be_sharded(task, model, layout.head)
         return layout
@@ -123,7 +127,7 @@ class OneWeirdTrick(Strategy):
         if num_workers == 1:
             return
         if isinstance(task, TimingOnlyTask):
-            self._build_layout(classifier_linear_names(task.workload), num_workers)
+            self.build_layout(classifier_linear_names(task.workload), num_workers)
         else:
             self._verified_layout(task, num_workers)
 
@@ -146,7 +150,7 @@ class OneWeirdTrick(Strategy):
             return Single().bind(ctx, task)
         if ctx.uses_meta_tensors:
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-            layout = self._build_layout(classifier_linear_names(workload), ctx.num_workers)
+            layout = self.build_layout(classifier_linear_names(workload), ctx.num_workers)
             return SimulatedShardedHeadWorker(ctx, task, layout)
         # Import lazily: DTensor and FSDP take as long to load as PyTorch, and predictions do not need them.
         from geartrain.papers.one_weird_trick.worker import ShardedHeadWorker
@@ -155,26 +159,47 @@ class OneWeirdTrick(Strategy):
             layout = self._verified_layout(task, ctx.num_workers)
         return ShardedHeadWorker(ctx, task, layout, self.head_lr_scale)
 
-    def cost(
+
+@describes(OneWeirdTrick)
+class OneWeirdTrickCostModel(CostModel):
+    """The cost of a step of `one_weird_trick`."""
+
+    strategy: OneWeirdTrick
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
+        strategy = self.strategy
         num_workers = placement.num_workers
         if num_workers == 1:
-            return Single().cost(workload, placement, batch, compute_model)
-        self.resolve_options(workload, placement, batch)  # raises for unequal batch sizes
-        layout = self._build_layout(classifier_linear_names(workload), num_workers)
+            return CostModel.of(Single()).step_cost(workload, placement, batch, compute_model)
+        strategy.resolve_options(workload, placement, batch)  # raises for unequal batch sizes
+        layout = strategy.build_layout(classifier_linear_names(workload), num_workers)
         assert layout.head is not None
         cost = layout_cost(workload, with_global_batch(layout, batch), placement, batch, compute_model)
         notes = [f"sharded over {num_workers} workers: {', '.join(layout.head.layers)}"]
-        if self.exchange != "gather":
+        if strategy.exchange != "gather":
             notes.append(
                 "optimistic on a slow network, where overlapping rounds compete for links; "
                 f"check with {Option('simulate', True)}"
             )
         return replace(cost, notes=tuple(notes))
 
-    def search_starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
-        return [self] if has_parameter_heavy_head(workload) else []
+
+@describes(OneWeirdTrick)
+class OneWeirdTrickSearchSpace(SearchSpace):
+    """What the searches try for `one_weird_trick`."""
+
+    strategy: OneWeirdTrick
+    options = {"exchange": ("gather", "interleave")}
+
+    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
+        return [self.strategy] if has_parameter_heavy_head(workload) else []
+
+
+@describes(OneWeirdTrick)
+class OneWeirdTrickClaims(Claims):
+    """The results that `one_weird_trick` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (

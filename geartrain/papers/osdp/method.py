@@ -9,14 +9,17 @@ from geartrain.common.errors import InsufficientMemoryError
 from geartrain.papers.osdp.partial_replication import PartiallyReplicatedLayouts
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.batch_split import candidate_batch_sizes
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.layout_search.base import ShardingSearch
 from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, with_microbatches
+from geartrain.tuning.search_space import SearchSpace
 
 _DEFAULT_WEIGHT_SLICES = 4
 
@@ -55,7 +58,6 @@ class OSDP(ShardingSearch):
         section="abstract and code",
     )
     scope = "layers"
-    plan_order = 1
 
     weight_slices: Count | None = None
 
@@ -95,6 +97,18 @@ class OSDP(ShardingSearch):
                 best_batch = batch
                 best_throughput = throughput
         return best_batch
+
+
+@describes(OSDP)
+class OSDPSearchSpace(SearchSpace):
+    """What the searches try for `osdp`."""
+
+    plan_order = 1
+
+
+@describes(OSDP)
+class OSDPClaims(Claims):
+    """The results that `osdp` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(OSDP(), "close", DDP()),)

@@ -9,12 +9,15 @@ from typing import Literal, get_args
 
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Equivalence, Paper, Roles
+from geartrain.training.core.strategy import Paper, Roles
 from geartrain.training.core.strategy_options import Count
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.layout_search.base import ShardingSearch
 from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, fit_with_fewest_microbatches
+from geartrain.tuning.search_space import SearchSpace
 
 PaROSharding = Literal["NNN", "NNI", "NII", "INI", "III", "NNG", "NIG", "NGG", "ING", "IIG", "IGG", "GNG", "GIG", "GGG"]
 """Sharding of parameters, gradients and optimizer state: N is none, I is intra-group and G is global."""
@@ -58,7 +61,6 @@ class PaRO(ShardingSearch):
         venue="arXiv 2310.06003",
         section="abstract and code; the list of 14 combinations is derived",
     )
-    plan_order = 2
 
     sharding: PaROSharding | None = None
     group_size: Count | None = None
@@ -104,6 +106,18 @@ class PaRO(ShardingSearch):
         if 1 < placement.num_nodes < placement.num_workers:
             return None
         return "it needs several multi-device nodes"
+
+
+@describes(PaRO)
+class PaROSearchSpace(SearchSpace):
+    """What the searches try for `paro`."""
+
+    plan_order = 2
+
+
+@describes(PaRO)
+class PaROClaims(Claims):
+    """The results that `paro` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (

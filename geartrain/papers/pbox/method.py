@@ -7,14 +7,18 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.common.errors import StrategyError
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.strategies.servers.parameter_server import ParameterServer
 from geartrain.strategies.servers.partition import ServerPartition, rack_workers
 from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
 from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Equivalence, Paper, Roles
+from geartrain.training.core.strategy import Paper, Roles
 from geartrain.training.core.strategy_options import RankCount, Size
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.conformance.core_claims import SyncServerClaims
+from geartrain.tuning.search_space import SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +71,6 @@ class PBox(CheckpointOptions, SyncServerStrategy):
         venue="SysML, arXiv 1801.09805",
         section="abstract and introduction, also of arXiv 1805.07891; the analytical models are derived",
     )
-    search_space = {"placement": ("dedicated", "colocated"), "racks": (2, 4), "nics": (4,)}
 
     racks: RankCount = 1
     nics: RankCount = 1
@@ -95,18 +98,32 @@ class PBox(CheckpointOptions, SyncServerStrategy):
                     servers.append(ServicePlacement("server", "colocated", colocated_with=workers[nic]))
         return Roles(tuple(servers))
 
+    def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:
+        servers = self.racks * self.nics
+        return ServerPartition.from_numels(
+            numels, element_size, servers, "even", self.chunk_size, self.overlap, self.racks
+        )
+
+
+@describes(PBox)
+class PBoxSearchSpace(SearchSpace):
+    """What the searches try for `pbox`."""
+
+    options = {"placement": ("dedicated", "colocated"), "racks": (2, 4), "nics": (4,)}
+
+
+@describes(PBox)
+class PBoxClaims(SyncServerClaims):
+    """The results that `pbox` must reproduce."""
+
+    strategy: PBox
+
     def equivalences(self) -> tuple[Equivalence, ...]:
-        if self.has_codec_options:
+        if self.strategy.has_codec_options:
             return ()
         return (
             Equivalence(PBox(), "equals", DDP()),
             Equivalence(PBox(nics=3, chunk_size=64), "equals", ParameterServer()),
             Equivalence(PBox(racks=2, chunk_size=64), "equals", PBox(), num_workers=4),
             Equivalence(PBox(racks=2, nics=2, chunk_size=64), "equals", DDP(), num_workers=2),
-        )
-
-    def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:
-        servers = self.racks * self.nics
-        return ServerPartition.from_numels(
-            numels, element_size, servers, "even", self.chunk_size, self.overlap, self.racks
         )

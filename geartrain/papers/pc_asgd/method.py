@@ -14,16 +14,13 @@ from geartrain.comm.averaging.flat_tensors import FlatModel
 from geartrain.comm.averaging.replica_groups import average_with_buffers
 from geartrain.comm.codecs.base import at_least_fp32
 from geartrain.papers.pc_asgd.stale_models import MAX_DELAY, NeighborModel, StaleModelExchange
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
+from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Range
-from geartrain.training.strategy_api import (
-    Context,
-    NoOpHooks,
-    StepHooks,
-    StrategyError,
-    TrainingLoop,
-)
+from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, StrategyError, TrainingLoop
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _STEPS_TO_ADAPT_DELAY = 20
 """On a slow link, no worker waits for its neighbors until the delay has grown to its limit."""
@@ -94,12 +91,6 @@ class PCASGD(AccumulationOptions, Strategy):
         return self.theta != 0 and self.compensation is not None
 
     @property
-    def steps_per_wait(self) -> int:
-        delay = MAX_DELAY if self.delay is None else self.delay
-        # A model leaves as its step begins, and the update as it ends.
-        return max(1, delay) if self.predicts else delay + 1
-
-    @property
     def profiling_steps(self) -> int:
         return _STEPS_TO_ADAPT_DELAY if self.delay is None else self.delay
 
@@ -107,6 +98,25 @@ class PCASGD(AccumulationOptions, Strategy):
         if ctx.num_workers == 1:
             return NoOpHooks()
         return PCASGDHooks(self, ctx, loop)
+
+
+@describes(PCASGD)
+class PCASGDCostModel(CostModel):
+    """The cost of a step of `pc_asgd`."""
+
+    strategy: PCASGD
+
+    @property
+    def steps_per_wait(self) -> int:
+        strategy = self.strategy
+        delay = MAX_DELAY if strategy.delay is None else strategy.delay
+        # A model leaves as its step begins, and the update as it ends.
+        return max(1, delay) if strategy.predicts else delay + 1
+
+
+@describes(PCASGD)
+class PCASGDClaims(Claims):
+    """The results that `pc_asgd` must reproduce."""
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (

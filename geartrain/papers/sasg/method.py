@@ -18,6 +18,7 @@ from geartrain.comm.codecs.error_feedback import ErrorFeedback
 from geartrain.comm.codecs.top_k import PerTensorTopKCodec
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.exchange.reducer import bucket_specs
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
@@ -25,7 +26,7 @@ from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.compute_accounting import cache_op_costs
 from geartrain.training.core.hooks import TaskLoop
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
+from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Proportion
 from geartrain.training.strategy_api import (
     BucketExchange,
@@ -38,6 +39,7 @@ from geartrain.training.strategy_api import (
     Worker,
     bucketed_hooks,
 )
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _UNUSED_STATE = CodecState(torch.Generator(), torch.Generator())  # Top-k draws no random numbers.
 
@@ -131,6 +133,11 @@ class SASG(AccumulationOptions, Strategy):
         Every worker then sends its gradient in the next step, as at the start of training.
         """
         return reshard_exchange_state(states, rank, num_workers)
+
+
+@describes(SASG)
+class SASGClaims(Claims):
+    """The results that `sasg` must reproduce."""
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         plain_top_k = top_k.TopK(density=0.3, bucket_size=1, overlap=False)  # A bucket for each tensor.

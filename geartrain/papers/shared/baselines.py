@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from geartrain.strategies import STRATEGY_REGISTRY, parse
-from geartrain.training.core.strategy import Equivalence, Strategy
+from geartrain.training.core.strategy import Strategy
+from geartrain.tuning.conformance.claims import Equivalence
 
 
 def equals_baseline(special_case: Strategy, baseline: str, num_workers: int | None = None) -> list[Equivalence]:

@@ -21,6 +21,7 @@ from geartrain.papers.shared.setups import changed_cluster
 from geartrain.run.arguments import resolve_workload
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import step_times
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.analytical import estimate_step_cost
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
@@ -114,7 +115,7 @@ def shorten(strategy: Strategy) -> tuple[Strategy, int]:
                 strategy = replace_options(strategy, **{option: longest})
     period = strategy.steps_per_period
     num_periods = max(2, math.ceil(_MIN_STEPS / period))
-    return strategy, min(_MAX_STEPS, WARMUP_STEPS + strategy.profiling_steps + num_periods * period)
+    return strategy, min(_MAX_STEPS, WARMUP_STEPS + CostModel.of(strategy).warmup_steps + num_periods * period)
 
 
 def option_values(strategy: Strategy) -> dict[str, float]:
@@ -176,7 +177,7 @@ def _predicted_times(strategy: Strategy) -> dict[str, float]:
     for model in _TIMED_MODELS:
         workload = resolve_workload(model, cluster)
         times[f"compute seconds of {model}"] = step_times(workload, cluster.nodes[0].device, _BATCH).total
-    if strategy.has_analytical_model and strategy.task_kind is None:
+    if CostModel.of(strategy).is_analytical and strategy.task_kind is None:
         workload = resolve_workload(_PREDICTED_MODEL, cluster)
         workers = 1 if strategy.name == "single" else _WORKERS
         spec = RunSpec(workload=workload, cluster=cluster, strategy=strategy, ranks=workers, batch=_BATCH)

@@ -43,12 +43,14 @@ from geartrain.papers.shared.uneven_pipeline.stage_plan import (
     parse_stage_plan,
     split_sample_ranges,
 )
-from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineStrategy
+from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineClaims, UnevenPipelineStrategy
 from geartrain.papers.shared.uneven_pipeline.synchronous_cost import SynchronousPipelineCost
 from geartrain.papers.shared.uneven_pipeline.worker import SynchronousStageWorker
 from geartrain.papers.spp.device_order import min_cut_order
 from geartrain.papers.spp.partitioner import partition_stages
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.pipeline_chunks import format_split_points, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
@@ -60,9 +62,11 @@ from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
     parse_schedule,
 )
 from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
-from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
+from geartrain.training.core.strategy import Paper, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.strategy_api import Context, Task, Worker
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.search_space import SearchSpace
 
 SPPSchedule = Literal["list", "gpipe", "1f1b", "interleaved"]
 DeviceOrder = Literal["min_cut", "given"]
@@ -136,11 +140,6 @@ class SPP(UnevenPipelineStrategy):
         venue="INFOCOM 2022, arXiv 2204.10562",
         section="abstract; the algorithms are from memory, their bound was checked numerically",
     )
-    plan_order = 1  # it often finds the stages of a simpler strategy, such as stanza, which should win the tie
-    search_space = {
-        "pp": (2, 4, 8),
-        "schedule": ("list", "1f1b", "gpipe"),
-    }
 
     pp: Count | None = None
     num_microbatches: Count | None = None
@@ -209,7 +208,7 @@ class SPP(UnevenPipelineStrategy):
     ) -> SPP:
         if workload is None:
             return self
-        costs_for = cache(partial(self._cost_model, workload, placement, batch, compute_model))
+        costs_for = cache(partial(self.stage_costs, workload, placement, batch, compute_model))
         costs = costs_for(self._requested_num_microbatches or 1)
         if self.plan:
             plan = parse_stage_plan(self.plan)
@@ -232,9 +231,10 @@ class SPP(UnevenPipelineStrategy):
         table = self._build_pipeline_schedule(len(plan.stages), best.num_microbatches, times)
         return replace(resolved, order=table.run_length_notation)
 
-    def _cost_model(
+    def stage_costs(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel, num_microbatches: int
     ) -> WorkloadStageCostModel:
+        """Return the costs of the possible stages of `workload`."""
         self._check_splittable(workload, 2)
         if batch < num_microbatches:
             raise StrategyError(
@@ -262,11 +262,11 @@ class SPP(UnevenPipelineStrategy):
                 f"{first} micro-batches in a batch of {costs.batch} has {costs.batch // first} sample(s); "
                 "use fewer micro-batches or workers"
             )
-        best = _TimedPlan(plan, first, self._plan_cost(costs, plan).step_time)
+        best = _TimedPlan(plan, first, self.plan_cost(costs, plan).step_time)
         for count in larger:
             if max_replicas * count > costs.batch:
                 break
-            step_time = self._plan_cost(costs_for(count), plan).step_time
+            step_time = self.plan_cost(costs_for(count), plan).step_time
             if step_time >= best.step_time:
                 break
             best = _TimedPlan(plan, count, step_time)
@@ -337,7 +337,7 @@ class SPP(UnevenPipelineStrategy):
             for plan in _plans_with_shifted_split_point(best.plan, boundary):
                 if not _fits_in_memory(plan, costs):
                     continue
-                step_time = self._plan_cost(costs, plan).step_time
+                step_time = self.plan_cost(costs, plan).step_time
                 if step_time < best.step_time:
                     best = _TimedPlan(plan, best.num_microbatches, step_time)
         return best
@@ -354,7 +354,8 @@ class SPP(UnevenPipelineStrategy):
             stages.append(StageAssignment(blocks_per_chunk=chunk_sizes[index::num_stages], ranks=stage.ranks))
         return StagePlan(tuple(stages))
 
-    def _plan_cost(self, costs: WorkloadStageCostModel, plan: StagePlan) -> Cost:
+    def plan_cost(self, costs: WorkloadStageCostModel, plan: StagePlan) -> Cost:
+        """Return the cost of a step with this plan of stages."""
         model = SynchronousPipelineCost(costs, plan)
         return model.step_cost(self._build_pipeline_schedule(len(plan.stages), costs.num_microbatches, model.times))
 
@@ -409,10 +410,43 @@ class SPP(UnevenPipelineStrategy):
         table = self._build_pipeline_schedule(num_stages, self._requested_num_microbatches or _USUAL_NUM_MICROBATCHES)
         return SynchronousStageWorker(ctx, task, layout, table)
 
-    def search_starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
+
+@describes(SPP)
+class SPPCostModel(CostModel):
+    """The cost of a step of `spp`."""
+
+    strategy: SPP
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        assert resolved.plan is not None and resolved.num_microbatches is not None, "it was planned"
+        costs = self.strategy.stage_costs(workload, placement, batch, compute_model, resolved.num_microbatches)
+        note = f"plan {resolved.plan} (blocks@workers of each stage), {resolved.num_microbatches} micro-batch(es)"
+        return replace(resolved.plan_cost(costs, parse_stage_plan(resolved.plan)), notes=(note,))
+
+
+@describes(SPP)
+class SPPSearchSpace(SearchSpace):
+    """What the searches try for `spp`."""
+
+    strategy: SPP
+    plan_order = 1  # it often finds the stages of a simpler strategy, such as stanza, which should win the tie
+    options = {
+        "pp": (2, 4, 8),
+        "schedule": ("list", "1f1b", "gpipe"),
+    }
+
+    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
         if num_workers > _MAX_WORKERS_IN_PLAN:
             return []
-        return [replace(self, pp=2, schedule="1f1b")]
+        return [replace(self.strategy, pp=2, schedule="1f1b")]
+
+
+@describes(SPP)
+class SPPClaims(UnevenPipelineClaims):
+    """The results that `spp` must reproduce."""
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         single_stage = SPP(pp=1, num_microbatches=1, allow_idle=False)
@@ -424,15 +458,6 @@ class SPP(UnevenPipelineStrategy):
             ),
             Equivalence(SPP(pp=2), "close", DDP(), num_workers=2, needs_linear_optimizer=True, tolerance=1e-5),
         )
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        resolved = self.resolve_options(workload, placement, batch, compute_model)
-        assert resolved.plan is not None and resolved.num_microbatches is not None, "it was planned"
-        costs = self._cost_model(workload, placement, batch, compute_model, resolved.num_microbatches)
-        note = f"plan {resolved.plan} (blocks@workers of each stage), {resolved.num_microbatches} micro-batch(es)"
-        return replace(resolved._plan_cost(costs, parse_stage_plan(resolved.plan)), notes=(note,))
 
 
 def _plans_with_shifted_split_point(plan: StagePlan, boundary: int) -> Iterator[StagePlan]:

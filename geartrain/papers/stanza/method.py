@@ -9,15 +9,19 @@ from typing import TYPE_CHECKING
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement, StageAssignment, StagePlan
-from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineStrategy
+from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineClaims, UnevenPipelineStrategy
 from geartrain.papers.shared.uneven_pipeline.synchronous_cost import SynchronousPipelineCost
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.sharded_classifier import classifier_linear_names
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, parse_schedule
-from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
+from geartrain.training.core.strategy import Paper, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
+from geartrain.tuning.conformance.claims import Equivalence
+from geartrain.tuning.search_space import SearchSpace
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Task, Worker
@@ -62,7 +66,6 @@ class Stanza(UnevenPipelineStrategy):
         venue="arXiv 1812.10624",
         section="abstract and introduction",
     )
-    search_space = {"dense_workers": (1, 2, 3, 4, 8, 16, 32), "num_microbatches": (1, 2, 4, 8)}
 
     dense_workers: Count | None = None
     split_points: str | None = None
@@ -104,7 +107,7 @@ class Stanza(UnevenPipelineStrategy):
             is_power_of_two = count.bit_count() == 1
             if count <= _MAX_EXHAUSTIVE_DENSE_WORKERS or is_power_of_two:
                 candidates.append(replace(resolved, dense_workers=count))
-        return min(candidates, key=lambda candidate: candidate._step_cost(costs).step_time)
+        return min(candidates, key=lambda candidate: candidate.pipeline_cost(costs).step_time)
 
     def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
         if self.split_points is None:
@@ -129,34 +132,56 @@ class Stanza(UnevenPipelineStrategy):
         self.roles(ctx.num_workers)
         return SynchronousStageWorker(ctx, task, self.chunk_layout(ctx.num_workers), self._schedule)
 
-    def search_starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
-        if not classifier_linear_names(workload):
-            return []
-        return [replace(self, dense_workers=1)]
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (Equivalence(Stanza(), "close", DDP(), num_workers=4, needs_linear_optimizer=True),)
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        resolved = self.resolve_options(workload, placement, batch, compute_model)
-        costs = WorkloadStageCostModel(workload, placement, batch, self.num_microbatches, compute_model)
-        cost = resolved._step_cost(costs)
-        note = f"{resolved.dense_workers} dense worker(s) hold the layers from {resolved.split_points} on"
-        if batch >= placement.num_workers and cost.step_time:
-            speedup = DDP().cost(workload, placement, batch, compute_model).step_time / cost.step_time
-            verdict = "is faster" if speedup > 1 else "is no faster"
-            note += f"; this {verdict}: {speedup:.2f} times the speed of default ddp"
-        return replace(cost, notes=(note,))
-
-    def _step_cost(self, costs: WorkloadStageCostModel) -> Cost:
+    def pipeline_cost(self, costs: WorkloadStageCostModel) -> Cost:
+        """Return the cost of a step with this split, which must be resolved."""
         layout = self.chunk_layout(costs.num_devices)
         chunks = block_indices_by_chunk(costs.workload, layout.split_points)
         stages = []
         for blocks, ranks in zip(chunks, layout.ranks, strict=True):
             stages.append(StageAssignment(blocks_per_chunk=(len(blocks),), ranks=ranks))
         return SynchronousPipelineCost(costs, StagePlan(tuple(stages))).step_cost(self._schedule)
+
+
+@describes(Stanza)
+class StanzaCostModel(CostModel):
+    """The cost of a step of `stanza`."""
+
+    strategy: Stanza
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        costs = WorkloadStageCostModel(workload, placement, batch, self.strategy.num_microbatches, compute_model)
+        cost = resolved.pipeline_cost(costs)
+        note = f"{resolved.dense_workers} dense worker(s) hold the layers from {resolved.split_points} on"
+        if batch >= placement.num_workers and cost.step_time:
+            ddp_seconds = CostModel.of(DDP()).step_cost(workload, placement, batch, compute_model).step_time
+            speedup = ddp_seconds / cost.step_time
+            verdict = "is faster" if speedup > 1 else "is no faster"
+            note += f"; this {verdict}: {speedup:.2f} times the speed of default ddp"
+        return replace(cost, notes=(note,))
+
+
+@describes(Stanza)
+class StanzaSearchSpace(SearchSpace):
+    """What the searches try for `stanza`."""
+
+    strategy: Stanza
+    options = {"dense_workers": (1, 2, 3, 4, 8, 16, 32), "num_microbatches": (1, 2, 4, 8)}
+
+    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
+        if not classifier_linear_names(workload):
+            return []
+        return [replace(self.strategy, dense_workers=1)]
+
+
+@describes(Stanza)
+class StanzaClaims(UnevenPipelineClaims):
+    """The results that `stanza` must reproduce."""
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (Equivalence(Stanza(), "close", DDP(), num_workers=4, needs_linear_optimizer=True),)
 
 
 def find_first_dense_module(workload: Workload) -> str:

@@ -20,10 +20,12 @@ from geartrain.comm.gradients.grad_reduce import make_grad_reducer
 from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
-from geartrain.training.core.strategy import Equivalence, Paper, Strategy
+from geartrain.training.core.strategy import Paper, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Positive
 from geartrain.training.strategy_api import (
     Batch,
@@ -36,6 +38,7 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _ALL_REDUCE_STRATEGY = DDP(overlap=False, bucket_size=None)
 
@@ -129,30 +132,6 @@ class Streams(AccumulationOptions, Strategy):
             ctx, task, partial(StreamsHooks, self, stream), stream.take, num_microbatches=self.num_microbatches
         )
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(Streams(), "equals", _ALL_REDUCE_STRATEGY),
-            # With two workers, gossip is exact.
-            Equivalence(Streams(rounds=1), "equals", _ALL_REDUCE_STRATEGY, num_workers=2),
-        )
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        cost = self._step_cost(workload, placement, batch, compute_model)
-        if self.arrival_rate is None:
-            return cost
-        idle_seconds = batch / self.arrival_rate - cost.step_time
-        if idle_seconds >= 0:
-            return replace(cost, wait=cost.wait + idle_seconds, notes=(*cost.notes, "no data is dropped"))
-        fraction = 1 - batch / (self.arrival_rate * cost.step_time)
-        min_batch = self.min_batch_without_dropped_samples(workload, placement, compute_model)
-        if min_batch:
-            advice = f"none with a batch of {min_batch:,} or more"
-        else:
-            advice = "no batch avoids it: workers compute too slowly"
-        return replace(cost, notes=(*cost.notes, f"{fraction:.1%} of the data is dropped; {advice}"))
-
     def min_batch_without_dropped_samples(
         self, workload: Workload, placement: Placement, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> int | None:
@@ -162,7 +141,7 @@ class Streams(AccumulationOptions, Strategy):
             return placement.num_workers
 
         def drops_data(batch: int) -> bool:
-            return self._step_cost(workload, placement, batch, compute_model).step_time * arrival_rate > batch
+            return self.busy_step_cost(workload, placement, batch, compute_model).step_time * arrival_rate > batch
 
         # Double the batch until it keeps up, and then bisect.
         high = placement.num_workers
@@ -179,9 +158,9 @@ class Streams(AccumulationOptions, Strategy):
                 high = middle
         return max(high, placement.num_workers)
 
-    def _step_cost(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
+    def busy_step_cost(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         """Return the cost of a step, assuming that data is always available."""
-        exact = _ALL_REDUCE_STRATEGY.cost(workload, placement, batch, compute_model)
+        exact = CostModel.of(_ALL_REDUCE_STRATEGY).step_cost(workload, placement, batch, compute_model)
         nbytes = workload.gradient_bytes
         memory = dict(exact.memory)
         if self.accelerated:
@@ -213,6 +192,43 @@ class Streams(AccumulationOptions, Strategy):
             sent=tuple(sent),
             memory=memory,
             notes=(gossip_graphs.describe_consensus_speed(self.graph, placement.num_workers),),
+        )
+
+
+@describes(Streams)
+class StreamsCostModel(CostModel):
+    """The cost of a step of `streams`."""
+
+    strategy: Streams
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        strategy = self.strategy
+        cost = strategy.busy_step_cost(workload, placement, batch, compute_model)
+        if strategy.arrival_rate is None:
+            return cost
+        idle_seconds = batch / strategy.arrival_rate - cost.step_time
+        if idle_seconds >= 0:
+            return replace(cost, wait=cost.wait + idle_seconds, notes=(*cost.notes, "no data is dropped"))
+        fraction = 1 - batch / (strategy.arrival_rate * cost.step_time)
+        min_batch = strategy.min_batch_without_dropped_samples(workload, placement, compute_model)
+        if min_batch:
+            advice = f"none with a batch of {min_batch:,} or more"
+        else:
+            advice = "no batch avoids it: workers compute too slowly"
+        return replace(cost, notes=(*cost.notes, f"{fraction:.1%} of the data is dropped; {advice}"))
+
+
+@describes(Streams)
+class StreamsClaims(Claims):
+    """The results that `streams` must reproduce."""
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(Streams(), "equals", _ALL_REDUCE_STRATEGY),
+            # With two workers, gossip is exact.
+            Equivalence(Streams(rounds=1), "equals", _ALL_REDUCE_STRATEGY, num_workers=2),
         )
 
 

@@ -44,13 +44,15 @@ from geartrain.papers.switchml.protocol.sliding_window import num_header_only_pa
 from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
 from geartrain.simulator.cluster.spec import Matrix
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
+from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Positive, Range, Size
 from geartrain.training.strategy_api import (
     BucketExchange,
@@ -62,6 +64,7 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 DEFAULT_PAYLOAD_BYTES = 1024
 """Payload bytes per packet if the cluster is unknown: the larger of the paper's two sizes."""
@@ -179,13 +182,6 @@ class SwitchML(AccumulationOptions, Strategy):
             exchange = SwitchExchange(self.protocol_config, ctx, self.overlap)
         return SwitchHooks(loop, layouts, exchange, ctx.workers, overlap=self.overlap)
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(SwitchML(scale=2.0**20), "close", DDP(), tolerance=1e-3),
-            Equivalence(SwitchML(), "close", DDP(), tolerance=1e-3),
-            Equivalence(SwitchML(packet_loss=0.05, slots=4), "close", DDP(), tolerance=1e-3),
-        )
-
     @property
     def protocol_config(self) -> ProtocolConfig:
         """The protocol parameters shared by the workers and the switch."""
@@ -198,12 +194,20 @@ class SwitchML(AccumulationOptions, Strategy):
             burst=self.burst,
         )
 
-    def cost(
+
+@describes(SwitchML)
+class SwitchMLCostModel(CostModel):
+    """The cost of a step of `switchml`."""
+
+    strategy: SwitchML
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
+        strategy = self.strategy
+        cost_terms.check_services(placement, strategy.roles(placement.num_workers).services, strategy)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
+        groups, numels = cost_terms.plan_buckets(workload, strategy.bucket_size)
         num_workers = placement.num_workers
         path = self._path_to_switch(placement)
         seconds = []
@@ -212,7 +216,7 @@ class SwitchML(AccumulationOptions, Strategy):
             quantization_time = self._quantization_time(numel, workload, placement, compute_model)
             seconds.append(self._network_time(numel, path) + quantization_time)
             worker_traffic += self._traffic(numel, num_workers)
-        exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
+        exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=strategy.overlap)
 
         sent = [worker_traffic] * num_workers
         if num_workers > 1:  # The switch answers every packet of every worker.
@@ -231,37 +235,40 @@ class SwitchML(AccumulationOptions, Strategy):
     def _worker_memory(self, workload: Workload, samples: int, numel: int) -> dict[str, int]:
         """Return a worker's memory in bytes by category, including a gradient bucket copy padded to whole packets."""
         padded_copy_bytes = 0
-        if numel % self.protocol_config.values_per_packet:
+        if numel % self.strategy.protocol_config.values_per_packet:
             padded_copy_bytes = numel * workload.element_size
-        gradients = cost_terms.gradient_storage(self.overlap)
+        gradients = cost_terms.gradient_storage(self.strategy.overlap)
         return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=padded_copy_bytes)
 
     def _cost_notes(self, placement: Placement) -> tuple[str, ...]:
-        payload = self.protocol_config.values_per_packet * 4
+        strategy = self.strategy
+        payload = strategy.protocol_config.values_per_packet * 4
         mtu = _mtu(placement)
         # Each slot of the two pools holds one payload, and one bit per worker.
-        pools = 2 * self.slots * (payload + placement.num_workers / 8)
+        pools = 2 * strategy.slots * (payload + placement.num_workers / 8)
         notes = [
             f"the switch stores {pools:.0f} bytes of slot pools and bitmaps; "
             "quantization runs before and after the transfer"
         ]
         if mtu is not None:
             notes.append(f"packets carry {payload} bytes of integers; the mtu of the links is {mtu} bytes")
-        if self.packet_loss:
+        if strategy.packet_loss:
             notes.append("excludes packet loss and retransmission")
         return tuple(notes)
 
     def _packet_counts(self, numel: int) -> tuple[int, int]:
         """Return how many data packets and exponent-only packets a worker sends for `numel` gradient values."""
-        chunks = math.ceil(numel / self.protocol_config.values_per_packet)
-        return chunks, num_header_only_packets(chunks, self.slots, exponents_ahead=self.scale is None)
+        strategy = self.strategy
+        chunks = math.ceil(numel / strategy.protocol_config.values_per_packet)
+        return chunks, num_header_only_packets(chunks, strategy.slots, exponents_ahead=strategy.scale is None)
 
     def _traffic(self, numel: int, num_workers: int) -> Traffic:
         if num_workers == 1:
             return Traffic()
         full, header_only = self._packet_counts(numel)
         return Traffic(
-            nbytes=full * self.protocol_config.packet_size + header_only * HEADER_BYTES, messages=full + header_only
+            nbytes=full * self.strategy.protocol_config.packet_size + header_only * HEADER_BYTES,
+            messages=full + header_only,
         )
 
     def _path_to_switch(self, placement: Placement) -> SwitchPath | None:
@@ -270,7 +277,7 @@ class SwitchML(AccumulationOptions, Strategy):
         if placement.num_workers == 1:
             return None
         switch = placement.num_workers
-        config = self.protocol_config
+        config = self.strategy.protocol_config
         up = cost_terms.transfer_time(placement, [(worker, switch, config.packet_size) for worker in workers])
         down = cost_terms.transfer_time(placement, [(switch, worker, config.packet_size) for worker in workers])
         up_latency = max(placement.route(worker, switch).latency for worker in workers)
@@ -279,16 +286,17 @@ class SwitchML(AccumulationOptions, Strategy):
         return SwitchPath(round_trip=up_latency + down_latency, bandwidth=bandwidth)
 
     def _network_time(self, numel: int, path: SwitchPath | None) -> float:
+        strategy = self.strategy
         if path is None or not numel:
             return 0.0
         num_packets, _ = self._packet_counts(numel)
         return aggregation_time(
             path,
             num_packets=num_packets,
-            packet_bytes=self.protocol_config.packet_size,
-            slots=self.slots,
-            burst=self.burst,
-            exponents_ahead=self.scale is None,
+            packet_bytes=strategy.protocol_config.packet_size,
+            slots=strategy.slots,
+            burst=strategy.burst,
+            exponents_ahead=strategy.scale is None,
         )
 
     def _quantization_time(self, numel: int, workload: Workload, placement: Placement, model: ComputeModel) -> float:
@@ -300,6 +308,18 @@ class SwitchML(AccumulationOptions, Strategy):
             dequantize_cost(numel, workload.element_size, workload.dtype),
         ]
         return sum(cost_terms.slowest_op_time(op_cost, placement, model) for op_cost in op_costs)
+
+
+@describes(SwitchML)
+class SwitchMLClaims(Claims):
+    """The results that `switchml` must reproduce."""
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(SwitchML(scale=2.0**20), "close", DDP(), tolerance=1e-3),
+            Equivalence(SwitchML(), "close", DDP(), tolerance=1e-3),
+            Equivalence(SwitchML(packet_loss=0.05, slots=4), "close", DDP(), tolerance=1e-3),
+        )
 
 
 def _mtu(placement: Placement) -> int | None:

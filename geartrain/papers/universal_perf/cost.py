@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
 from geartrain.simulator.network.transfer_times import native_collective_cost, route_uneven_all_to_all
 from geartrain.simulator.workload.spec import Layer, ParameterSpec
@@ -81,7 +82,7 @@ class _AllToAllBytes:
 
 
 @dataclass(frozen=True)
-class TableWiseCostModel:
+class TableWiseStepCost:
     """A training step as a sequence of all-to-alls, table kernels, and a data-parallel step of the other layers."""
 
     workload: Workload
@@ -182,7 +183,7 @@ class TableWiseCostModel:
     def predict_cost(self, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         """Return the cost of a step in which every all-to-all waits for the rank with the slowest tables."""
         self.check_optimizer_is_modeled()
-        dense = DDP().cost(self.workload_without_tables, placement, batch, compute_model)
+        dense = CostModel.of(DDP()).step_cost(self.workload_without_tables, placement, batch, compute_model)
         ranks = set(self.owners)
 
         def slowest_owner_seconds(list_ops: Callable[[int, int], list[OpCost]]) -> float:

@@ -13,12 +13,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from geartrain.common.errors import StrategyError
-from geartrain.papers.universal_perf.cost import TableWiseCostModel, embedding_table_specs
+from geartrain.papers.universal_perf.cost import TableWiseStepCost, embedding_table_specs
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.compute_accounting import untimed
-from geartrain.training.core.strategy import Equivalence, Paper, Strategy
+from geartrain.training.core.strategy import Paper, Strategy
+from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.tuning.search_space import SearchSpace
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Task, Worker
@@ -65,9 +69,7 @@ class TableWise(Strategy):
         section="the sharders in its code",
     )
     on_resize = "parts"
-    cost_includes_sparse_gradients = True
     attach_unsupported_reason = "each worker builds only its own embedding tables"
-    search_space = {"sharder": ("size", "lookup", "round_robin")}
 
     sharder: Literal["size", "lookup", "round_robin"] = "size"
     owners: str | None = None
@@ -100,14 +102,15 @@ class TableWise(Strategy):
             load_by_rank[owner] += loads[index]
         return owners
 
-    def _build_step_cost_model(self, workload: Workload, num_workers: int) -> TableWiseCostModel:
+    def build_step_cost(self, workload: Workload, num_workers: int) -> TableWiseStepCost:
+        """Return the cost terms of a step with the tables assigned to ranks."""
         tables = embedding_table_specs(workload, self.sparse_gradients)
         loads: list[float]
         if self.sharder == "lookup":
             loads = [table.indices * table.width for table in tables]
         else:
             loads = [table.weight.numel for table in tables]
-        return TableWiseCostModel(workload, tables, self.assign_tables_to_ranks(loads, num_workers), num_workers)
+        return TableWiseStepCost(workload, tables, self.assign_tables_to_ranks(loads, num_workers), num_workers)
 
     def resolve_options(
         self,
@@ -120,7 +123,7 @@ class TableWise(Strategy):
         if self.sharder != "lookup" or workload is None or not embedding_table_specs(workload):
             return self
         # Workers have no trace from which to count lookups, so the result is stored as `owners`.
-        owners = self._build_step_cost_model(workload, placement.num_workers).owners
+        owners = self.build_step_cost(workload, placement.num_workers).owners
         return replace(self, sharder="size", owners="+".join(str(owner) for owner in owners))
 
     def check_task(self, task: Task, num_workers: int) -> None:
@@ -133,7 +136,7 @@ class TableWise(Strategy):
         from geartrain.training.task.meta_model import build_meta_model
 
         if isinstance(task, TimingOnlyTask):
-            self._build_step_cost_model(task.workload, num_workers).check_optimizer_is_modeled()
+            self.build_step_cost(task.workload, num_workers).check_optimizer_is_modeled()
             return
         model = build_meta_model(task)
         self.assign_tables_to_ranks([0] * len(find_embedding_tables(model)), num_workers)  # validates `owners`
@@ -158,27 +161,50 @@ class TableWise(Strategy):
             return DDP().bind_worker(ctx, task)
         if ctx.uses_meta_tensors:
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-            return SimulatedTableWiseWorker(ctx, self._build_step_cost_model(workload, ctx.num_workers))
+            return SimulatedTableWiseWorker(ctx, self.build_step_cost(workload, ctx.num_workers))
         if self.sharder == "lookup":
             raise StrategyError("sharder=lookup needs a trace of the task, and there is none; give owners instead")
         assign_tables = partial(self.assign_tables_to_ranks, num_workers=ctx.num_workers)
         return TableWiseWorker(ctx, task, assign_tables, self.sparse_gradients)
 
-    def cost(
+
+@describes(TableWise)
+class TableWiseCostModel(CostModel):
+    """The cost of a step of `table_wise`."""
+
+    strategy: TableWise
+    includes_sparse_gradients = True
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        step = self._build_step_cost_model(workload, placement.num_workers)
+        step = self.strategy.build_step_cost(workload, placement.num_workers)
         if not step.owners:
-            return replace(DDP().cost(workload, placement, batch, compute_model), notes=(_NO_TABLES_NOTE,))
+            return replace(
+                CostModel.of(DDP()).step_cost(workload, placement, batch, compute_model), notes=(_NO_TABLES_NOTE,)
+            )
         return step.predict_cost(placement, batch, compute_model)
 
-    def search_starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
+
+@describes(TableWise)
+class TableWiseSearchSpace(SearchSpace):
+    """What the searches try for `table_wise`."""
+
+    strategy: TableWise
+    options = {"sharder": ("size", "lookup", "round_robin")}
+
+    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
         """Shard the workload's embedding tables, if it has any, by table and by row."""
         if not embedding_table_specs(workload):
             return []
         if workload.sparse_gradient_modules:  # sharding by row would count them as dense
-            return [self]
-        return [self, Parallel(dp_shard=num_workers, ep=num_workers)]
+            return [self.strategy]
+        return [self.strategy, Parallel(dp_shard=num_workers, ep=num_workers)]
+
+
+@describes(TableWise)
+class TableWiseClaims(Claims):
+    """The results that `table_wise` must reproduce."""
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(TableWise(), "close", DDP()),)

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
 
-from geartrain.papers.universal_perf.cost import TableWiseCostModel
+from geartrain.papers.universal_perf.cost import TableWiseStepCost
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.batch_split import shard_range
@@ -18,9 +18,9 @@ from geartrain.training.task.batch import Batch, Batches
 
 
 class SimulatedTableWiseWorker(TaskWorker):
-    """Simulates the timing of a `TableWiseCostModel` on meta tensors."""
+    """Simulates the timing of a `TableWiseStepCost` on meta tensors."""
 
-    def __init__(self, ctx: Context, step: TableWiseCostModel) -> None:
+    def __init__(self, ctx: Context, step: TableWiseStepCost) -> None:
         super().__init__(
             ctx,
             TimingOnlyTask(step.workload_without_tables),

@@ -23,6 +23,7 @@ from geartrain.planning.settings import (
     with_workload_options,
 )
 from geartrain.simulator.cluster.device import Device, find_device_preset
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.bottleneck_types import FitStep, MemoryRemedy
 from geartrain.simulator.prediction.prediction import Prediction
@@ -244,7 +245,7 @@ def _predict_changed(spec: RunSpec, changes: Sequence[Change]) -> Prediction | N
         if tuning and spec.framework is None:  # it has become a fine-tune
             spec = replace(spec, framework=trainer_framework(spec.strategy))
         spec = with_settings(spec, *map(options.get, ("micro_batch", "gradient_checkpointing", "fused_loss")))
-        return predict(spec) if spec.strategy.has_analytical_model else None
+        return predict(spec) if CostModel.of(spec.strategy).is_analytical else None
     except (ConfigurationError, ModuleNotFoundError):  # a new trace needs PyTorch
         return None
 
@@ -265,7 +266,7 @@ def accumulate_until_fit(spec: RunSpec) -> Prediction | None:
             while count < limit and (count < needed or local_batch % count != 0):
                 count += 1
             spec = replace(spec, strategy=replace_options(spec.strategy, num_microbatches=count))
-            if not spec.strategy.has_analytical_model:
+            if not CostModel.of(spec.strategy).is_analytical:
                 return None
             prediction = predict(spec)
     except ConfigurationError:

@@ -21,9 +21,11 @@ from dataclasses import dataclass
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.terms import TransferSpec
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, TransferSpec
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
+from geartrain.strategies.servers.async_sgd import AsyncSGD
 from geartrain.strategies.servers.asynchronous import AsyncServerConfig
 from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
 from geartrain.training.core.op_cost import OpCost
@@ -158,3 +160,26 @@ def _copy_and_reduce_time(
     copy = OpCost("copy", 0.0, 2 * workload.gradient_bytes, workload.dtype)
     add_time = (config.grads_per_update - 1) * cost_terms.reduce_time(placement, server, numel, workload, compute_model)
     return copies * cost_terms.op_time(copy, placement, server, compute_model) + add_time
+
+
+class AsyncSGDCostModel(CostModel):
+    """The cost of a step of `async_sgd`."""
+
+    strategy: AsyncSGD
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        numel = workload.num_parameters
+        num_tensors = len(workload.parameters)
+        server = placement.num_workers
+        update_seconds = cost_terms.update_time(placement, server, numel, num_tensors, workload, compute_model)
+        return async_server_step_cost(
+            self.strategy.server_config(placement.num_workers),
+            update_seconds,
+            workload,
+            placement,
+            batch,
+            compute_model,
+            state_bytes=round(workload.gradient_bytes * workload.optimizer_state),
+        )

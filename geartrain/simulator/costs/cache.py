@@ -9,6 +9,7 @@ from typing import Generic, TypeVar
 from geartrain.common.errors import ConfigurationError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.rank_memory import MemoryByRank, rank_memory
 from geartrain.simulator.step_cost import Cost
@@ -87,8 +88,8 @@ class CostCache:
     ) -> EvaluatedStrategy[Strategy]:
         resolved = strategy.resolve_options(self.workload, placement, batch, compute_model)
         check_batch_size(resolved, placement.num_workers, batch)  # resolving may add data-parallel replicas
-        if resolved.has_analytical_model or self._simulate is None:
-            cost = resolved.cost(self.workload, placement, batch, compute_model)
+        if CostModel.of(resolved).is_analytical or self._simulate is None:
+            cost = CostModel.of(resolved).step_cost(self.workload, placement, batch, compute_model)
         else:
             cost = self._simulate(resolved, self.workload, placement, batch, compute_model)
         return EvaluatedStrategy(resolved, cost, rank_memory(cost, placement, self.workload))

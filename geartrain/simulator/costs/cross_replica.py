@@ -12,6 +12,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.step_cost import Cost
@@ -79,7 +80,7 @@ def sharded_replicas_step_cost(
 
     See `layout_cost` for the other arguments.
     """
-    if not replicate.has_analytical_model:
+    if not CostModel.of(replicate).is_analytical:
         raise StrategyError(
             f"replicate={replicate} cannot be predicted, because {replicate.name} has no analytical model.\n"
             "  simulate it with `geartrain compare`"
@@ -97,7 +98,7 @@ def sharded_replicas_step_cost(
         replica_compute = _ReplicaStepComputeModel(compute_model, inner.step_time * slowest_speed)
         shards = workload_of_local_shards(model, stage)
         resolved = replicate.resolve_options(shards, replicas, batch, replica_compute)
-        stage_cost = resolved.cost(shards, replicas, batch, replica_compute)
+        stage_cost = CostModel.of(resolved).step_cost(shards, replicas, batch, replica_compute)
         outers.append(stage_cost)
         for group in groups:
             for index, rank in enumerate(group):

@@ -19,8 +19,20 @@ from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import Shapes, make_time_estimator, with_server_memory
 from geartrain.simulator.costs.exchange import DTYPES, reduction_cost
-from geartrain.simulator.costs.terms import ComputeModel, Cost, OpCost, Placement, StepComputeTimes, Workload
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.terms import (
+    DEFAULT_COMPUTE,
+    ComputeModel,
+    Cost,
+    OpCost,
+    Placement,
+    StepComputeTimes,
+    Workload,
+)
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
+from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.fragment import Fragment
+from geartrain.strategies.local.local_sgd import LocalSGD
 
 _DTYPES_BY_SIZE = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
@@ -181,3 +193,42 @@ def mean_step_cost(
         notes=(f"after step {warmup}",) if warmup else (),
     )
     return with_server_memory(step_cost, placement, server_bytes)
+
+
+class LocalSGDCostModel(CostModel):
+    """The cost of a step of `local_sgd`."""
+
+    strategy: LocalSGD
+    includes_accumulation = True
+
+    @property
+    def is_analytical(self) -> bool:
+        return self.strategy.always_trains and self.strategy.period_seconds is None and super().is_analytical
+
+    def trained_workload(self, workload: Workload) -> Workload:
+        """Return `workload` with the inner optimizer and the activation checkpointing of these options."""
+        if self.strategy.inner_optimizer == "muon":
+            workload = inner_muon.workload_with_muon(workload)
+        return checkpointed_workload(workload, self.strategy.activation_checkpoint)
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        strategy = self.strategy
+        workload = self.trained_workload(workload)
+        compute = local_step_times(workload, placement, batch, compute_model, strategy.num_microbatches)
+        rounds: tuple[RoundProfile, ...] = ()
+        if placement.num_workers > 1 or not strategy.is_plain_on_one_worker:
+            rounds = profile_rounds(workload, strategy.create_fragments, strategy.local_weight, cache_key=strategy)
+        return mean_step_cost(
+            workload,
+            placement,
+            compute,
+            compute_model,
+            rounds,
+            strategy.exchange_options,
+            period=strategy.period,
+            delay=strategy.delay_steps,
+            warmup=strategy.warmup,
+            accumulates=strategy.num_microbatches > 1,
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar
 
 from geartrain.common.errors import StrategyError
@@ -25,7 +26,7 @@ class CostModel(StrategyDescription):
     """
 
     group = "geartrain.cost_models"
-    misplaced_members = {
+    misplaced_members: ClassVar[Mapping[str, str]] = {
         "cost": "step_cost",
         "step_cost": "step_cost",
         "has_analytical_model": "is_analytical",

@@ -14,16 +14,20 @@ import itertools
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache, partial
 
 from geartrain.comm.gradients.shards import shard_sizes
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import make_time_estimator
-from geartrain.simulator.costs.terms import TransferSpec
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, TransferSpec
+from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.servers.partition import PartitionFn, ServerPartition
+from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
 from geartrain.training.core.op_cost import OpCost
 
 _MAX_MODELED_CHUNKS = 256
@@ -317,3 +321,30 @@ def _server_memory(partition: ServerPartition, server: int, workload: Workload, 
     gradients = rack_size * (owned + relayed) + (partition.num_racks - 1) * owned
     state = round(owned * workload.optimizer_state)
     return cost_terms.server_memory(workload, owned + relayed, gradients=gradients, state=state)
+
+
+class SyncServerCostModel(CostModel):
+    """The cost of a step of `SyncServerStrategy`."""
+
+    strategy: SyncServerStrategy
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        strategy = self.strategy
+        cost_terms.check_services(placement, strategy.roles(placement.num_workers).services, strategy)
+        workload = checkpointed_workload(workload, strategy.activation_checkpoint)
+        encoded_push = None
+        if (parts := strategy.push_parts) is not None:
+            from geartrain.strategies.servers.push_codec import push_cost
+
+            encoded_push = cache(partial(push_cost, parts, workload.gradient_dtype or workload.dtype))
+        return sync_server_step_cost(
+            strategy.make_partition,
+            workload,
+            placement,
+            batch,
+            compute_model,
+            colocated=strategy.placement == "colocated",
+            encoded_push=encoded_push,
+        )

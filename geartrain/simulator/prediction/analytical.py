@@ -9,6 +9,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import ChoosesShares, RunSpec
@@ -30,7 +31,7 @@ def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
     evaluated = _evaluate(spec, placement, costs)
     cost = _framework_cost(spec, evaluated)
     memory = evaluated.memory
-    simulated = not spec.strategy.has_analytical_model
+    simulated = not CostModel.of(spec.strategy).is_analytical
     overhead, memory_pressure = step_overheads(spec, placement, cost, memory)
     compute = cost.compute + overhead + memory_pressure
     step_time = cost.step_time + overhead + memory_pressure
@@ -70,7 +71,7 @@ def step_overheads(
     spec: RunSpec, placement: Placement, cost: Cost, memory: Sequence[RankMemory]
 ) -> tuple[float, float]:
     """Return the seconds that the training loop and overlap, and those that a nearly full device, add to a step."""
-    simulated = not spec.strategy.has_analytical_model
+    simulated = not CostModel.of(spec.strategy).is_analytical
     overhead = metrics.overlap_overhead(spec, placement, cost.kernel_overlap, simulated=simulated)
     return overhead, metrics.memory_pressure_overhead(spec, memory, cost.step_time)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.error_range import ErrorRange, has_experts
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.workload.spec import LoRASettings, Workload
@@ -81,7 +82,7 @@ def list_caveats(spec: RunSpec) -> list[str]:
     if spec.workload.recipe.omitted_part:
         omitted = spec.workload.recipe.omitted_part
         caveats.append(f"predicted without {omitted}; a job that uses it needs more time and memory")
-    if spec.workload.sparse_gradient_modules and not spec.strategy.cost_includes_sparse_gradients:
+    if spec.workload.sparse_gradient_modules and not CostModel.of(spec.strategy).includes_sparse_gradients:
         caveats.append(
             "only table_wise models sparse gradients; others count them as dense, and only ddp sends them sparse"
         )

@@ -18,6 +18,7 @@ from geartrain.common.table_format import build_table, choose_time_unit
 from geartrain.common.terminal_text import wrap_command, wrap_text
 from geartrain.common.units import format_memory, format_size
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import assumptions
 from geartrain.simulator.prediction.bottleneck_types import BottleneckExplanation, MemoryRemedy
 from geartrain.simulator.prediction.error_range import (
@@ -138,7 +139,7 @@ class Prediction(Result):
         """
         spec = self.spec
         samples = even_split_size(spec.batch, spec.ranks, 0)
-        single = parse("single").cost(
+        single = CostModel.of(parse("single")).step_cost(
             spec.workload_in_compute_dtype, Placement(spec.cluster, 1), samples, spec.framework_compute_model
         )
         single_time = single.step_time * spec.framework_profile.time_scale

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.prediction.analytical import estimate_step_cost
 from geartrain.simulator.prediction.prediction import Prediction
@@ -53,9 +54,9 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
         )
     placement = spec.placement()
     strategy = spec.resolve_strategy(placement, spec.framework_compute_model)
-    warmup = WARMUP_STEPS + strategy.profiling_steps
+    warmup = WARMUP_STEPS + CostModel.of(strategy).warmup_steps
     # Only whole periods give the true mean of a strategy that communicates every few steps.
-    period = strategy.steps_per_wait
+    period = CostModel.of(strategy).steps_per_wait
     num_periods = max(1, math.ceil((steps - WARMUP_STEPS) / period))
     record = run_on_meta_tensors(spec, warmup + num_periods * period)
     breakdown = compute_run_time_breakdown(record)

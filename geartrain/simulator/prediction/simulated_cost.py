@@ -11,6 +11,7 @@ from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import local_batch_sizes
 from geartrain.simulator.memory import worker_memory
 from geartrain.simulator.step_cost import Cost, Traffic
@@ -64,20 +65,22 @@ def _simulate(
     from geartrain.training.trace.step_times import mean_step_samples, mean_step_statistics
     from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 
-    warmup = _WARMUP_STEPS + strategy.profiling_steps
-    steps = warmup + strategy.steps_per_wait * _NUM_MEASURED_PERIODS
+    warmup = _WARMUP_STEPS + CostModel.of(strategy).warmup_steps
+    steps = warmup + CostModel.of(strategy).steps_per_wait * _NUM_MEASURED_PERIODS
     run = _MetaTrainingProgram(strategy, TimingOnlyTask(workload), steps, batch, placement.speeds)
     record = SimulatedEngine(compute_model).run(
         run, placement.cluster, workers=placement.num_workers, services=placement.services, meta=True
     )
     breakdown = compute_run_time_breakdown(record)
-    mean = mean_step_statistics(breakdown, warmup, strategy.steps_per_wait)
+    mean = mean_step_statistics(breakdown, warmup, CostModel.of(strategy).steps_per_wait)
     assert mean is not None, "a finished run has steps"
     allocated: _StrategyMemory = record.results[0]
     num_microbatches = strategy.num_microbatches or 1
     samples = math.ceil(max(local_batch_sizes(placement, batch)) / num_microbatches)
     sent = traffic_per_step(record, warmup, steps - warmup)
-    last_cycle = traffic_per_step(record, steps - strategy.steps_per_wait, strategy.steps_per_wait)
+    last_cycle = traffic_per_step(
+        record, steps - CostModel.of(strategy).steps_per_wait, CostModel.of(strategy).steps_per_wait
+    )
     is_steady = math.isclose(sum(rank.nbytes for rank in sent), sum(rank.nbytes for rank in last_cycle), rel_tol=0.01)
     notes = [SIMULATED_COST_NOTE]
     if not is_steady:
@@ -89,7 +92,7 @@ def _simulate(
         gradients = "kept"
     step_samples = None
     if strategy.requirements.dynamic_batch_size:
-        step_samples = round(mean_step_samples(record, breakdown, warmup, strategy.steps_per_wait))
+        step_samples = round(mean_step_samples(record, breakdown, warmup, CostModel.of(strategy).steps_per_wait))
     return Cost(
         compute=mean.compute - mean.codec,
         codec=mean.codec,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -12,16 +12,7 @@ from torch.optim import Optimizer
 
 from geartrain.comm.codecs.base import at_least_fp32, nan_if_nonfinite, pack_bytes, unpack_bytes
 from geartrain.comm.codecs.dct import DCTTopK
-from geartrain.common.cache import LRUCache
 from geartrain.common.torch_compat import all_gather_single, mark_optimizer_stepped
-from geartrain.simulator.capture.op_cost import record_op_costs
-from geartrain.simulator.compute.models import ComputeTimeFn
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.bucket import BucketCost, Shapes
-from geartrain.simulator.costs.exchange import DTYPES
-from geartrain.simulator.costs.gradient_exchange import step_cost_for_bucket_assignment
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
-from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.compute_accounting import cache_op_costs
@@ -85,7 +76,6 @@ class DeMo(AccumulationOptions, Strategy):
     )
     effect = "lossy"
     requirements = Requirements(attachable=True, whole_model=True)
-    matches_single_process = False
     needs_dense_gradients = True
     on_resize = "own"
 
@@ -119,45 +109,8 @@ class DeMo(AccumulationOptions, Strategy):
         """Redistribute the unsent momentum over the new set of workers."""
         return reshard_exchange_state(states, rank, num_workers)
 
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        workers = placement.num_workers
 
-        def bucket_cost(shapes: Shapes, dtype: str, estimate_time: ComputeTimeFn) -> BucketCost:
-            key = (self, shapes, dtype)
-            profile = _profiles.get_or_compute(key, lambda: record_step(self, shapes, DTYPES[dtype]))
-            seconds, sent = native_collective_cost(placement, "all_gather", workers * profile.payload_bytes)
-            return BucketCost(
-                encode_time=estimate_time(profile.encode),
-                comm_time=seconds,
-                decode_time=workers * estimate_time(profile.add) + estimate_time(profile.update),
-                sent=sent,
-                residual_bytes=profile.momentum_bytes,
-                buffer_bytes=(workers + 1) * profile.payload_bytes,
-                scratch_bytes=2 * profile.momentum_bytes,
-            )
-
-        # The task's optimizer never runs.
-        idle = replace(workload, update_flop=0.0, update_traffic=0.0, update_kernels=0, update_operations=())
-        compute = cost_terms.slowest_worker_compute(idle, placement, batch, compute_model, buckets=False)
-        everything = [index for index, parameter in enumerate(workload.parameters) if parameter.numel]
-        return step_cost_for_bucket_assignment(
-            idle,
-            placement,
-            compute,
-            compute_model,
-            [everything],
-            overlap=False,
-            bucket_cost=bucket_cost,
-            optimizer_fraction=0.0,
-        )
-
-
-_profiles: LRUCache[StepProfile] = LRUCache(32)
-
-
-class _DecoupledMomentum:
+class DecoupledMomentum:
     """The computation of one worker, without the communication."""
 
     def __init__(self, strategy: DeMo, parameters: Sequence[Tensor]) -> None:
@@ -198,7 +151,7 @@ class DeMoHooks(StepHooks):
         self._loop = loop
         self._lr_factor = strategy.lr_factor_for(unwrap_optimizer(loop.optimizer))
         self._parameters = [parameter for parameter in trainable_parameters(loop.model) if parameter.numel()]
-        self._momentum = _DecoupledMomentum(strategy, self._parameters)
+        self._momentum = DecoupledMomentum(strategy, self._parameters)
         self._residuals = self._momentum.momenta
         self._weight = 1.0
         self._loss: Tensor | None = None
@@ -244,34 +197,3 @@ class DeMoHooks(StepHooks):
             rates.append(self._lr_factor * float(group.get("lr", 0.0)))
             weight_decays.append(float(group.get("weight_decay", 0.0)))
         return rates, weight_decays
-
-
-@dataclass(frozen=True, kw_only=True)
-class StepProfile:
-    """The operators of a step, of which `add` runs once for each worker's payload, and the sizes of its buffers."""
-
-    encode: tuple[OpCost, ...]
-    add: tuple[OpCost, ...]
-    update: tuple[OpCost, ...]
-    payload_bytes: int
-    momentum_bytes: int
-
-
-def record_step(strategy: DeMo, shapes: Shapes, dtype: torch.dtype) -> StepProfile:
-    """Record the operators of one step on meta tensors, for parameters of these shapes."""
-    parameters = [torch.empty(shape, dtype=dtype, device="meta") for shape in shapes]
-    for parameter in parameters:
-        parameter.grad = torch.empty_like(parameter)
-    momentum = _DecoupledMomentum(strategy, parameters)
-    rates = [0.1] * len(shapes)
-    selection: list[Tensor] = []
-    encode = record_op_costs(lambda: momentum.accumulate(rates, 1.0))
-    encode += record_op_costs(lambda: selection.extend(momentum.extract()))
-    totals = momentum.codec.new_totals()
-    return StepProfile(
-        encode=encode + record_op_costs(lambda: pack_bytes(selection)),
-        add=record_op_costs(lambda: momentum.codec.add(totals, *selection)),
-        update=record_op_costs(lambda: momentum.update(momentum.codec.new_totals(), rates, rates)),
-        payload_bytes=sum(tensor.nbytes for tensor in selection),
-        momentum_bytes=sum(tensor.nbytes for tensor in momentum.momenta),
-    )

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from geartrain.comm.exchange_options import CodecOption, ExchangeName
 from geartrain.strategies.compressed.preset import DDPPreset
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Proportion
 
 
@@ -61,9 +60,3 @@ class GTopK(DDPPreset):
     codec: CodecOption | object = "top_k"
     density: Proportion | None = 0.01
     exchange: ExchangeName = "gtopk_tree"
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(GTopK(density=1.0), "equals", DDP()),
-            Equivalence(GTopK(density=1.0, error_feedback=False, bucket_size=64, overlap=False), "equals", DDP()),
-        )

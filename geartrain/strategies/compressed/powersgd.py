@@ -48,7 +48,6 @@ class PowerSGD(DDPPreset):
         venue="arXiv 1905.13727",
         section="from memory, and from the authors' code, epfml/powersgd",
     )
-    search_space = {"rank": (8, 4, 2, 1), "delay": (0, 1)}
 
     codec: CodecOption | object = "low_rank"
     rank: Count | None = 2

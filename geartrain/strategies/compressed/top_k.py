@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from geartrain.comm.exchange_options import CodecOption
 from geartrain.strategies.compressed.preset import DDPPreset
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Proportion
 
 
@@ -55,13 +54,6 @@ class TopK(DDPPreset):
         section="abstract, the authors' code and their table of results; momentum correction "
         "(arXiv 1712.01887) from memory",
     )
-    search_space = {"density": (0.1, 0.03, 0.01, 0.001), "delay": (0, 1)}
 
     codec: CodecOption | object = "top_k"
     density: Proportion | None = 0.01
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(TopK(density=1.0), "equals", DDP()),
-            Equivalence(TopK(density=1.0, error_feedback=False, bucket_size=64, overlap=False), "equals", DDP()),
-        )

@@ -2,32 +2,16 @@
 
 from __future__ import annotations
 
-import math
 import pkgutil
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any
 
-from geartrain.comm.exchange_options import AllReduceAlgorithm, ExchangeOptions
+from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
-from geartrain.simulator.compute.models import ComputeTimeFn
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.bucket import BucketCost, Shapes
-from geartrain.simulator.costs.gradient_exchange import bucketed_step_cost, delayed_step_cost
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.strategy import (
-    Equivalence,
-    OnResize,
-    Paper,
-    Requirements,
-    Roles,
-    SearchSpace,
-    TrainingEffect,
-)
+from geartrain.training.core.strategy import OnResize, Paper, Requirements, Roles, TrainingEffect
 from geartrain.training.core.strategy_options import Range, Size
 
 if TYPE_CHECKING:
@@ -49,8 +33,6 @@ if TYPE_CHECKING:
 @dataclass(frozen=True, kw_only=True)
 class WholeModelStrategy(CheckpointingStrategy):
     """Base class of `DDP` and `Single`, whose workers train the task's whole model in the ordinary training step."""
-
-    cost_includes_accumulation = True
 
     @property
     def has_layout_independent_state(self) -> bool:
@@ -130,12 +112,6 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         venue="arXiv 1909.02061",
         section="abstract; the analytical models are derived, the paper's own were not read",
     )
-    search_space: ClassVar[SearchSpace] = {
-        "bucket_size": (5 * 2**20, 25 * 2**20, 50 * 2**20, 100 * 2**20, 200 * 2**20),
-        "exchange": ("auto", "ring", "hierarchical", "halving_doubling", "tree"),
-        "codec": ("none", "bf16", "int8", "int4"),
-        "delay": (0, 1),
-    }
 
     overlap: bool = True
     bucket_size: Size | None = DEFAULT_BUCKET_SIZE
@@ -161,10 +137,6 @@ class DDP(ExchangeOptions, WholeModelStrategy):
     @property
     def requirements(self) -> Requirements:
         return Requirements(attachable=True, position_dependent=bool(self.delay) and not self.is_lossless)
-
-    @property
-    def matches_single_process(self) -> bool:
-        return not self.delay
 
     def check_task(self, task: Task, num_workers: int) -> None:
         import torch
@@ -282,103 +254,3 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         describe_gain = pkgutil.resolve_name("geartrain.tuning.auto.hint:describe_gain")
         text: str | None = describe_gain(model, split, num_workers, task, steps)
         return text
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        if self.effect != "exact":  # Special cases without the codec, aggregator or delay would say nothing about them.
-            return ()
-        algorithms: list[AllReduceAlgorithm] = ["ring", "halving_doubling", "tree", "hierarchical"]
-        return (
-            Equivalence(DDP(bucket_size=None, overlap=False), "equals", DDP()),
-            *(Equivalence(DDP(exchange=exchange), "equals", DDP()) for exchange in algorithms),
-            Equivalence(DDP(exchange="ring", overlap=False), "equals", DDP()),
-            Equivalence(DDP(num_microbatches=2), "close", DDP()),
-        )
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        workload = checkpointed_workload(workload, self.activation_checkpoint)
-        bucket_cost = partial(self._all_reduce_cost, workload, placement, compute_model)
-        blocking = False
-        optimizer_fraction = 1.0
-        uses_reducer = self.all_reduce_algorithm is None and placement.num_ranks > 1
-        if uses_reducer:
-            parts = self.exchange_parts
-            corrects_momentum = self.momentum_correction
-            if corrects_momentum is None:
-                corrects_momentum = parts.error_feedback and workload.recipe.optimizer == "momentum" and not self.delay
-            bucket_cost = partial(self._reduction_cost, placement, compute_model, corrects_momentum)
-            # Sends and receives run inline unless they overlap with backward.
-            blocking = parts.exchange.blocks and not self.overlap
-            if corrects_momentum and parts.codec.aggregation == "pairs":
-                optimizer_fraction = 0.0  # The residuals hold the momentum, so SGD has no state.
-        if self.delay:
-            return delayed_step_cost(
-                workload,
-                placement,
-                batch,
-                compute_model,
-                bucket_cost,
-                bucket_size=self.bucket_size,
-                num_microbatches=self.num_microbatches,
-                includes_weighting=uses_reducer,
-            )
-        return bucketed_step_cost(
-            workload,
-            placement,
-            batch,
-            compute_model,
-            bucket_cost,
-            bucket_size=self.bucket_size,
-            overlap=self.overlap,
-            num_microbatches=self.num_microbatches,
-            blocking=blocking,
-            optimizer_fraction=optimizer_fraction,
-        )
-
-    def _all_reduce_cost(
-        self,
-        workload: Workload,
-        placement: Placement,
-        compute_model: ComputeModel,
-        shapes: Shapes,
-        dtype: str,
-        estimate_time: ComputeTimeFn,
-    ) -> BucketCost:
-        """Return the cost of a bucket that is only all-reduced. Nothing has to run for it, so it needs no PyTorch."""
-        numel = sum(math.prod(shape) for shape in shapes)
-        algorithm = self.all_reduce_algorithm or "native"  # a single worker sends nothing with any exchange
-        if algorithm == "native":
-            seconds, sent = cost_terms.backend_all_reduce_cost(placement, numel, workload)
-        else:
-            seconds, sent = cost_terms.p2p_collective_cost(
-                placement, "all_reduce", algorithm, numel, workload, compute_model
-            )
-        return BucketCost(encode_time=0.0, comm_time=seconds, decode_time=0.0, sent=sent)
-
-    def _reduction_cost(
-        self,
-        placement: Placement,
-        compute_model: ComputeModel,
-        corrects_momentum: bool,
-        shapes: Shapes,
-        dtype: str,
-        estimate_time: ComputeTimeFn,
-    ) -> BucketCost:
-        from geartrain.comm.gradients.momentum import add_momentum_cost
-        from geartrain.simulator.costs.exchange import meta_spec, reduction_cost
-
-        is_masked = corrects_momentum and self.exchange_parts.codec.aggregation == "pairs"
-        cost = reduction_cost(
-            self,
-            shapes,
-            dtype,
-            placement,
-            estimate_time,
-            is_weighted=not self.delay,
-            momentum_correction=is_masked,
-            compute_model=compute_model,
-        )
-        if corrects_momentum and not is_masked:
-            return add_momentum_cost(cost, meta_spec(shapes, dtype), estimate_time)
-        return cost

@@ -6,9 +6,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.data_parallel.ddp import DDP, WholeModelStrategy
 from geartrain.training.core.strategy import Requirements, Roles
 
@@ -38,7 +35,7 @@ class Single(WholeModelStrategy):
     requirements = Requirements(attachable=True)
 
     def roles(self, num_workers: int) -> Roles:
-        _require_single_worker(num_workers)
+        require_single_worker(num_workers)
         return Roles()
 
     def samples_per_step(self, task: Task, batch: int) -> int:
@@ -49,32 +46,13 @@ class Single(WholeModelStrategy):
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.training.strategy_api import NoOpHooks
 
-        _require_single_worker(ctx.num_workers)
+        require_single_worker(ctx.num_workers)
         self._reject_checkpointing_in_attach()
         return NoOpHooks()
 
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        _require_single_worker(placement.num_workers)
-        workload = checkpointed_workload(workload, self.activation_checkpoint)
-        microbatches = cost_terms.split_microbatches(placement, batch, self.num_microbatches)
-        _, first_sizes = microbatches[0]  # the largest, which set the peak memory
-        _, last_sizes = microbatches[-1]
-        compute = cost_terms.slowest_worker_compute(
-            workload, placement, batch, compute_model, buckets=False, batch_sizes=last_sizes
-        )
-        accumulation_seconds = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
-        return Cost(
-            compute=accumulation_seconds + compute.forward_backward + compute.update,
-            sent=(Traffic(),) * placement.num_ranks,
-            memory=cost_terms.worker_memory(
-                workload, max(first_sizes), gradients="kept" if self.num_microbatches > 1 else "fresh"
-            ),
-        )
 
-
-def _require_single_worker(num_workers: int) -> None:
+def require_single_worker(num_workers: int) -> None:
+    """Raise `StrategyError` unless there is exactly one worker."""
     if num_workers != 1:
         raise StrategyError(
             f"single trains in one process, not in {num_workers}: they would train separately.\n  use ddp"

@@ -33,10 +33,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.comm.averaging import gossip_graphs
 from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.averaging.mixing import GRAPH_NAMES, Mixing, format_graph, load_mixing, load_user_mixing
-from geartrain.comm.averaging.node_groups import assign_replica_groups, grouped_collective_cost
+from geartrain.comm.averaging.node_groups import assign_replica_groups
 from geartrain.comm.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
 from geartrain.comm.codecs.base import at_least_fp32
 from geartrain.comm.codecs.random_k import RandomK
@@ -44,15 +43,11 @@ from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.comm.collectives.surviving_ranks import average_over_survivors
 from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
-from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Placement, Workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
 from geartrain.training.core.stateful import Stateful
-from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Requirements, Strategy
+from geartrain.training.core.strategy import OnResize, Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Proportion
 from geartrain.training.strategy_api import (
     Batch,
@@ -66,22 +61,6 @@ from geartrain.training.strategy_api import (
     TaskWorker,
     TrainingLoop,
 )
-
-
-@dataclass(frozen=True)
-class _MixingCost:
-    """The cost of averaging the model with those of the neighbors in one step.
-
-    Attributes:
-        seconds: Time of the transfers.
-        memory_passes, num_kernels: The work of combining the models, in passes over one model's memory and launches.
-        buffer_bytes: Memory for what a worker receives.
-    """
-
-    seconds: float = 0.0
-    memory_passes: float = 0.0
-    num_kernels: int = 0
-    buffer_bytes: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,7 +120,6 @@ class DPSGD(CheckpointingStrategy):
     )
     effect = "gossip"
     needs_dense_gradients = True
-    search_space = {"period": (1, 2, 4, 8, 16)}
 
     graph: str | Any = "ring"
     order: Literal["combine_then_adapt", "adapt_then_combine"] = "combine_then_adapt"
@@ -223,126 +201,6 @@ class DPSGD(CheckpointingStrategy):
             return loop.batch_weight() * replica_group.count
 
         return AttachedDPSGDHooks(self, replica_group, ctx, replace(loop, batch_weight=weight_within_replica_group))
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        uniform = DPSGD(graph="uniform", order="adapt_then_combine")
-        return (
-            Equivalence(uniform, "close", DDP(), needs_linear_optimizer=True),
-            Equivalence(DPSGD(graph="uniform"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(graph="random_ring"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(graph="exponential"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(graph="0-1"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(codec="random_k", density=1.0), "equals", DPSGD()),
-        )
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        workload = checkpointed_workload(workload, self.activation_checkpoint)
-        replica_groups = assign_replica_groups(placement.nodes[: placement.num_workers], hierarchical=self.hierarchical)
-        leaders = [members[0] for members in replica_groups]
-        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        sent = [Traffic()] * placement.num_ranks
-        reduce_seconds = grouped_collective_cost("all_reduce", placement, workload, replica_groups, sent)
-
-        # Once in a period.
-        mixing_traffic = [Traffic()] * placement.num_ranks
-        broadcast_seconds = grouped_collective_cost("broadcast", placement, workload, replica_groups, mixing_traffic)
-        mixing = self._mixing_cost(placement, workload, leaders, mixing_traffic)
-        combine_seconds = 0.0
-        if mixing.memory_passes:
-            combine_seconds = cost_terms.memory_bound_op_time(
-                placement, mixing.memory_passes, mixing.num_kernels, workload, compute_model
-            )
-
-        consensus_traffic = [Traffic()] * placement.num_ranks
-        consensus_seconds = 0.0
-        consensus_bytes = 0
-        if self.consensus_every:
-            seconds = _mean_cost(placement, workload, workload.num_parameters, leaders, consensus_traffic)
-            consensus_seconds = seconds / self.consensus_every
-            consensus_bytes = workload.gradient_bytes
-        for rank in range(placement.num_ranks):
-            sent[rank] += mixing_traffic[rank].amortized(self.period)
-            sent[rank] += consensus_traffic[rank].amortized(self.consensus_every or 1)
-
-        hidden = 0.0
-        stall_before_update = reduce_seconds
-        if self.order == "combine_then_adapt":  # the models travel during forward, backward and the all-reduce
-            hidden = min(mixing.seconds, compute.forward_backward + reduce_seconds)
-            stall_before_update += mixing.seconds - hidden
-        mixing_step = combine_seconds + compute.update_after(stall_before_update)
-        other_steps = (self.period - 1) * compute.update_after(reduce_seconds)
-        exposed_mixing = (mixing.seconds - hidden + broadcast_seconds) / self.period
-        return Cost(
-            compute=compute.forward_backward + (mixing_step + other_steps) / self.period,
-            exposed_communication=reduce_seconds + exposed_mixing + consensus_seconds,
-            hidden_communication=hidden / self.period,
-            sent=tuple(sent),
-            memory=cost_terms.worker_memory(
-                workload,
-                compute.max_local_batch_size,
-                gradients="moved",
-                post_backward_temporaries=consensus_bytes,
-                received=mixing.buffer_bytes,
-            ),
-            notes=tuple(self._cost_notes(len(leaders))),
-        )
-
-    def _mixing_cost(
-        self, placement: Placement, workload: Workload, leaders: Sequence[int], sent: list[Traffic]
-    ) -> _MixingCost:
-        """Estimate the cost of averaging models with the neighbors once, and add its traffic to `sent`."""
-        if len(leaders) == 1:
-            return _MixingCost()
-        numel = workload.num_parameters
-        mask_passes = 0.0
-        mask_kernels = 0
-        if self.mask is not None:  # a permutation of 8-byte indices, and a few kernels that gather and scatter
-            numel = max(1, int(self.mask.density * numel))
-            mask_passes = 8 / workload.element_size
-            mask_kernels = 6
-        fraction = numel / workload.num_parameters
-
-        if self.graph == "uniform":
-            seconds = _mean_cost(placement, workload, numel, leaders, sent)
-            buffer_bytes = numel * max(4, workload.element_size)
-            return _MixingCost(seconds, mask_passes + 4 * fraction, mask_kernels + 2, buffer_bytes)
-
-        nbytes = numel * workload.element_size
-        mixing = load_mixing(self.graph, len(leaders))
-        flows = []
-        for leader, sources, targets in zip(leaders, mixing.sources, mixing.targets, strict=True):
-            sent[leader] += Traffic(nbytes=len(targets) * nbytes, messages=len(targets))
-            flows += [(leaders[source], leader, nbytes) for source in sources]
-        # Scaling the own model takes one kernel and two passes over memory, and adding a neighbor's one and three.
-        degree = max(len(sources) for sources in mixing.sources)
-        passes = mask_passes + (2 + 3 * degree) * fraction
-        return _MixingCost(
-            cost_terms.transfer_time(placement, flows), passes, mask_kernels + 1 + degree, degree * nbytes
-        )
-
-    def _cost_notes(self, num_replicas: int) -> Sequence[str]:
-        notes = []
-        for name in GRAPH_NAMES:
-            if name == self.graph and self.period == 1 and self.mask is None:
-                notes.append(gossip_graphs.describe_consensus_speed(name, num_replicas))
-        if self.graph == "random_ring":
-            notes.append("if links differ, the time is for the random ring of step 0")
-        if self.consensus_every:
-            notes.append(f"the mean over {self.consensus_every} steps, of which one measures the consensus distance")
-        return notes
-
-
-def _mean_cost(
-    placement: Placement, workload: Workload, numel: int, ranks: Sequence[int], sent: list[Traffic]
-) -> float:
-    """Return the seconds of an all-reduce of weights, in float32 at least, and add its traffic to `sent`."""
-    size = max(4, workload.element_size)
-    seconds, traffic = native_collective_cost(placement, "all_reduce", numel * size, size, ranks)
-    for rank, rank_traffic in zip(ranks, traffic, strict=True):
-        sent[rank] += rank_traffic
-    return seconds
 
 
 class MixingSchedule(Stateful):

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.local_sgd import LocalSGD, OuterOptimizerOption
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
 
 
@@ -58,13 +56,6 @@ class DiLoCo(LocalSGD):
         venue="arXiv 2311.08105",
         section="algorithm 1, from memory",
     )
-    search_space = {"period": (5, 10, 20, 50, 100), "codec": ("none", "int8", "int4"), "delay": (0, 2, 5, 10)}
 
     period: Count = 20
     outer_optimizer: OuterOptimizerOption | object = "nesterov"
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(DiLoCo(period=4, outer_lr=1.0, outer_momentum=0.0), "equals", LocalSGD()),
-            Equivalence(DiLoCo(warmup=10**9), "equals", DDP()),
-        )

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from geartrain.comm.exchange_options import ExchangeName
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +57,3 @@ class FedAvg(LocalSGD):
     )
 
     exchange: ExchangeName = "server"
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(FedAvg(), "equals", LocalSGD()),)

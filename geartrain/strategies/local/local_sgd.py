@@ -23,11 +23,7 @@ from geartrain.comm.exchange.server_rank import bind_with_server
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
 from geartrain.common.torch_compat import scale_tensors_in_place
-from geartrain.simulator.costs import local_sgd as cost
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.fragment import (
     Fragment,
@@ -42,7 +38,7 @@ from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.membership import Members
 from geartrain.training.core.pace import Pace
 from geartrain.training.core.shardability import check_optimizer_shardable, is_optimizer_shardable
-from geartrain.training.core.strategy import Equivalence, OnLostWorker, Paper, Requirements, Roles, SearchSpace
+from geartrain.training.core.strategy import OnLostWorker, Paper, Requirements, Roles
 from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, UserClass
 from geartrain.training.core.user_part import UserPart
 from geartrain.training.strategy_api import Context, NoOpHooks, Service, StepHooks, Task, TaskWorker, TrainingLoop
@@ -129,12 +125,6 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     effect = "local"
     on_lost_worker: ClassVar[OnLostWorker] = "survives"
     on_resize = "own"
-    cost_includes_accumulation = True
-    search_space: ClassVar[SearchSpace] = {
-        "period": (2, 4, 8, 16, 32, 64, 128),
-        "codec": ("none", "int8", "int4"),
-        "delay": (0, 1, 2, 4, 8, 16, 32, 64),
-    }
 
     period: Count = 4
     period_seconds: Positive | None = None
@@ -261,7 +251,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     def is_idle(self, ctx: Context) -> bool:
         """Return whether rounds would change nothing, because this worker is alone."""
         is_alone = ctx.num_workers == 1 and not ctx.members_can_change
-        return is_alone and self.matches_single_process and not ctx.changes_clients
+        return is_alone and self.is_plain_on_one_worker and not ctx.changes_clients
 
     def create_hooks(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         """Return this worker's hooks. A subclass may return its own `LocalSGDHooks`."""
@@ -312,7 +302,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             state["hooks"] = {**state["hooks"], "residuals": exchange["residuals"], "local": exchange["local"]}
         return state
 
-    # --- declarations and cost ----------------------------------------------------------------------------------------
+    # --- declarations -------------------------------------------------------------------------------------------------
 
     @property
     def requirements(self) -> Requirements:
@@ -322,7 +312,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             whole_model = whole_model or not is_optimizer_shardable(optimizer, "element")
         position_dependent = self.fragments > 1 or not self.exchange_options.is_lossless
         return Requirements(
-            attachable=self._always_trains,
+            attachable=self.always_trains,
             whole_model=whole_model,
             position_dependent=position_dependent,
             dynamic_batch_size=self.period_seconds is not None,
@@ -331,10 +321,11 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     @property
     def can_use_quorum(self) -> bool:
         # Who trains is decided among a fixed set of workers, and a server belongs to one launch.
-        return self._always_trains and self.exchange != "server"
+        return self.always_trains and self.exchange != "server"
 
     @property
-    def matches_single_process(self) -> bool:
+    def is_plain_on_one_worker(self) -> bool:
+        """Whether a single worker trains exactly like a plain loop, so that it can skip the rounds."""
         loses_steps = self.delay_steps > 0 and self.merge == "blend"
         has_plain_steps = self.inner_optimizer == "task" and self.local_epochs is None and not self.reset_optimizer
         return self.takes_the_mean and not loses_steps and has_plain_steps
@@ -344,12 +335,9 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
         return True
 
     @property
-    def _always_trains(self) -> bool:
+    def always_trains(self) -> bool:
+        """Whether no client is left out by sampling or stopped early by `local_epochs`."""
         return self.participation == 1 and self.local_epochs is None
-
-    @property
-    def has_analytical_model(self) -> bool:
-        return self._always_trains and self.period_seconds is None and super().has_analytical_model
 
     @property
     def steps_per_period(self) -> int:
@@ -360,41 +348,6 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
         if self.delay_steps == self.period:  # the first period has no exchange to wait for
             return self.warmup + self.period
         return self.warmup
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(LocalSGD(period=1), "close", DDP(), needs_linear_optimizer=True),
-            Equivalence(LocalSGD(warmup=10**9), "equals", DDP()),
-            Equivalence(LocalSGD(weights="equal"), "equals", LocalSGD()),
-            Equivalence(LocalSGD(exchange="ring"), "equals", LocalSGD()),
-        )
-
-    def trained_workload(self, workload: Workload) -> Workload:
-        """Return `workload` with the inner optimizer and the activation checkpointing of these options."""
-        if self.inner_optimizer == "muon":
-            workload = inner_muon.workload_with_muon(workload)
-        return checkpointed_workload(workload, self.activation_checkpoint)
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        workload = self.trained_workload(workload)
-        compute = cost.local_step_times(workload, placement, batch, compute_model, self.num_microbatches)
-        rounds: tuple[cost.RoundProfile, ...] = ()
-        if placement.num_workers > 1 or not self.matches_single_process:
-            rounds = cost.profile_rounds(workload, self.create_fragments, self.local_weight, cache_key=self)
-        return cost.mean_step_cost(
-            workload,
-            placement,
-            compute,
-            compute_model,
-            rounds,
-            self.exchange_options,
-            period=self.period,
-            delay=self.delay_steps,
-            warmup=self.warmup,
-            accumulates=self.num_microbatches > 1,
-        )
 
 
 @dataclass(frozen=True)

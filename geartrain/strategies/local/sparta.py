@@ -13,7 +13,7 @@ from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements
+from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Proportion
 from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
 
@@ -61,7 +61,6 @@ class SPARTA(LocalSGD):
         venue="ICLR 2025 workshop on modular, collaborative and decentralized deep learning",
         section="the authors' code in EXO Gym",
     )
-    search_space = {"density": (0.02, 0.005, 0.001)}
 
     period: Count = 1
     density: Proportion = 0.005
@@ -92,9 +91,6 @@ class SPARTA(LocalSGD):
         if self.is_idle(ctx):
             return NoOpHooks()
         return SPARTAHooks(self, ctx, loop)
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(SPARTA(density=1.0), "equals", LocalSGD(period=1)),)
 
 
 def draw_positions(numel: int, count: int, generator: torch.Generator, device: torch.device) -> Tensor:

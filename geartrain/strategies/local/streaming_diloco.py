@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from geartrain.strategies.local.diloco import DiLoCo
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count, Range
 
 
@@ -62,7 +61,3 @@ class StreamingDiLoCo(DiLoCo):
     delay: int = 1
     merge: Literal["displacement", "blend"] = "blend"
     local_weight: Annotated[float, Range(0, 1)] = 0.5
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        whole = StreamingDiLoCo(period=3, fragments=1, delay=0, local_weight=0.0)
-        return (Equivalence(whole, "equals", DiLoCo(period=3)),)

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.preset import ShardedPreset
 from geartrain.strategies.options import ReshardOptions
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,12 +69,3 @@ class FSDP(ReshardOptions, ShardedPreset):
                 "use tensor_parallel, or more workers"
             )
         return {}
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(FSDP(), "equals", Single(), num_workers=1),
-            Equivalence(FSDP(), "close", DDP()),
-            Equivalence(FSDP(reshard_after_forward=False), "equals", FSDP()),
-            Equivalence(FSDP(cpu_offload=True), "equals", FSDP()),
-            Equivalence(FSDP(num_microbatches=2), "close", FSDP()),
-        )

@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.workload.spec import Workload
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.core.strategy import Equivalence
 
 if TYPE_CHECKING:
     from geartrain.training.task.definition import Task
@@ -70,6 +68,3 @@ class HSDP(FSDP):
         # With unequal nodes, only a common divisor of their sizes keeps every group inside one node.
         group_size = math.gcd(*Counter(nodes).values())
         return replace(self, dp_shard=max(1, group_size // self.tp))
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(HSDP(dp_shard=2), "close", DDP(), num_workers=4),)

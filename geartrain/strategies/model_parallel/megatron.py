@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -10,11 +9,10 @@ from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.workload.spec import Workload
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
 from geartrain.training.core.framework import FrameworkSpec
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
 
 if TYPE_CHECKING:
@@ -102,6 +100,3 @@ class Megatron(PipelineOptions, ParallelPreset):
         resolved = replace(self, num_microbatches=self.num_microbatches or batch // per_pass)
         parallel = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model)
         return replace(resolved, split_points=parallel.split_points or None)
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(Megatron(num_microbatches=1), "close", DDP()),)

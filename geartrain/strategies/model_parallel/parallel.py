@@ -14,13 +14,9 @@ from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.cross_replica import sharded_replicas_step_cost
-from geartrain.simulator.graph.cost import layout_cost
-from geartrain.simulator.graph.framework_profiles import framework_for_layout, load_framework
+from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.graph.pipeline_partition import balanced_split_points
-from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout.options import (
     expand_mesh_sub_axes,
     factorize_mesh_axis,
@@ -42,7 +38,6 @@ from geartrain.strategies.options import (
 )
 from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.strategy import (
-    Equivalence,
     OnResize,
     Paper,
     Requirements,
@@ -104,10 +99,6 @@ class LayoutStrategy(TensorParallelOptions, CheckpointOptions, OffloadOptions, P
     @property
     def effect(self) -> TrainingEffect:
         return "late" if self.delayed_update else "exact"
-
-    @property
-    def matches_single_process(self) -> bool:
-        return not self.delayed_update
 
     @property
     def on_resize(self) -> OnResize:
@@ -225,12 +216,6 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         return self.replicate is not None and self.replicate.can_use_quorum
 
     @property
-    def matches_single_process(self) -> bool:
-        if self.replicate is not None and not self.replicate.matches_single_process:
-            return False
-        return super().matches_single_process
-
-    @property
     def requirements(self) -> Requirements:
         if self.replicate is None:
             return Requirements()
@@ -319,16 +304,6 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             limit = (math.gcd(*slices), f"key/value heads or features of {workload.name}")
             check_parallel_degrees(self.degrees(num_workers), num_workers, {"tp": limit})
 
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        layout = self.resolve_options(workload, placement, batch, compute_model).layout(placement.num_workers)
-        if self.replicate:
-            return sharded_replicas_step_cost(
-                self.replicate, workload, layout, placement, batch, compute_model, self.framework
-            )
-        return layout_cost(workload, layout, placement, batch, compute_model, framework_for_layout(self))
-
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
         from geartrain.strategies.model_parallel.execution.worker import ParallelWorker
@@ -354,12 +329,6 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
     @property
     def profiling_steps(self) -> int:
         return self.replicate.profiling_steps if self.replicate else 0
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(Parallel(), "equals", DDP()),
-            Equivalence(Parallel(dp_shard=2), "close", DDP(), num_workers=4),
-        )
 
 
 def check_virtual_stages(schedule: PipelineScheduleName, virtual_stages: int) -> None:

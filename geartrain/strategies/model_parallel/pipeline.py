@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -11,13 +10,11 @@ from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.simulator.workload.spec import Workload
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.layout.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages, limit_microbatches
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements
+from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count
 
 if TYPE_CHECKING:
@@ -127,10 +124,3 @@ class Pipeline(PipelineOptions, ParallelPreset):
         resolved = replace(resolved, num_microbatches=count)
         parallel = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model)
         return replace(resolved, split_points=parallel.split_points or None)
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(Pipeline(), "equals", Single(), num_workers=1),
-            Equivalence(Pipeline(pp=2), "close", DDP(), num_workers=2, tolerance=1e-5),
-            Equivalence(Pipeline(pp=2, fsdp=True), "close", Pipeline(pp=2), num_workers=4, tolerance=1e-6),
-        )

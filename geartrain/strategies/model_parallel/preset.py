@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Parallel
 from geartrain.strategies.options import PrefetchOptions
@@ -39,8 +38,6 @@ _SINGLE_WORKER_OPTIONS = (
 @dataclass(frozen=True, kw_only=True)
 class ParallelPreset(LayoutStrategy):
     """Base class for shorthands, such as FSDP, that expand to a `Parallel` strategy with the same-named options."""
-
-    cost_includes_accumulation = True
 
     @cached_property
     def _expansions(self) -> dict[int, Parallel]:
@@ -104,12 +101,6 @@ class ParallelPreset(LayoutStrategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         return self.parallel_on_nodes(ctx.nodes[: ctx.num_workers]).bind(ctx, task)
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        resolved = self.resolve_options(workload, placement, batch, compute_model)
-        return resolved.parallel(placement.num_workers).cost(workload, placement, batch, compute_model)
 
 
 @dataclass(frozen=True, kw_only=True)

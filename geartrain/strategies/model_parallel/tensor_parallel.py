@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import AccumulationOptions
 
 
@@ -71,10 +68,3 @@ class TensorParallel(AccumulationOptions, ParallelPreset):
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {"tp": self.tp or num_workers}
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(TensorParallel(), "equals", Single(), num_workers=1),
-            Equivalence(TensorParallel(), "close", DDP()),
-            Equivalence(TensorParallel(num_microbatches=2), "close", TensorParallel()),
-        )

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.preset import ShardedPreset
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,9 +43,6 @@ class ZeRO1(ShardedPreset):
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {"param_shard": "off", "grad_shard": "off"}
 
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(ZeRO1(num_microbatches=2), "close", DDP()),)
-
 
 @dataclass(frozen=True, kw_only=True)
 class ZeRO2(ZeRO1):
@@ -75,9 +70,6 @@ class ZeRO2(ZeRO1):
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {"param_shard": "off"}
 
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(ZeRO2(num_microbatches=2), "close", DDP()),)
-
 
 @dataclass(frozen=True, kw_only=True)
 class ZeRO3(FSDP):
@@ -102,6 +94,3 @@ class ZeRO3(FSDP):
     name = "zero3"
     summary = "data parallel with sharded parameters, gradients and optimizer state (fsdp)"
     paper = ZeRO1.paper
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(ZeRO3(num_microbatches=2), "close", DDP()),)

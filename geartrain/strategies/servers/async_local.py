@@ -65,7 +65,6 @@ class AsyncLocalStrategy(AccumulationOptions, Strategy):
     """
 
     effect = "asynchronous"
-    matches_single_process = False
     on_lost_worker = "survives"
     on_resize = "own"
 

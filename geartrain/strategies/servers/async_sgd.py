@@ -8,14 +8,10 @@ from typing import Literal
 
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.asynchronous_server import async_server_step_cost
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.servers.asynchronous import AsyncServerConfig, ServerOptimizer, StalePolicy
 from geartrain.strategies.servers.asynchronous_strategy import AsyncServerStrategy
 from geartrain.training.core.hyperparameters import sgd_momentum
-from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.strategy_api import Stateful
 
@@ -95,37 +91,9 @@ class AsyncSGD(AsyncServerStrategy):
         max_staleness = self.server_config(num_workers).staleness_bound(num_workers)
         return StalenessScaledUpdate(self.lr_schedule, optimizer, max_staleness)
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(AsyncSGD(grads_per_update=None), "equals", DDP()),
-            Equivalence(
-                AsyncSGD(grads_per_update=2, max_staleness=0, lr_schedule="per_update"),
-                "equals",
-                DDP(),
-                num_workers=2,
-            ),
-        )
-
     @property
     def steps_per_period(self) -> int:
         return self.grads_per_update or 1  # After this many steps, no gradient is left waiting for an update.
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        numel = workload.num_parameters
-        num_tensors = len(workload.parameters)
-        server = placement.num_workers
-        update_seconds = cost_terms.update_time(placement, server, numel, num_tensors, workload, compute_model)
-        return async_server_step_cost(
-            self.server_config(placement.num_workers),
-            update_seconds,
-            workload,
-            placement,
-            batch,
-            compute_model,
-            state_bytes=round(workload.gradient_bytes * workload.optimizer_state),
-        )
 
 
 class StalenessScaledUpdate(Stateful):

@@ -12,7 +12,7 @@ from geartrain.strategies.options import CheckpointOptions
 from geartrain.strategies.servers.partition import ServerPartition
 from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
 from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Equivalence, Roles
+from geartrain.training.core.strategy import Roles
 from geartrain.training.core.strategy_options import RankCount, Size
 
 
@@ -60,13 +60,6 @@ class ParameterServer(CheckpointOptions, SyncServerStrategy):
     name = "parameter_server"
     summary = "workers push gradients to servers and pull parameters"
     paper = DDP.paper
-    search_space = {
-        "servers": (),
-        "placement": ("dedicated", "colocated"),
-        "chunk_size": (None, 4 * 2**20),
-        "overlap": (False, True),
-        "partition": ("even", "tensors"),
-    }
 
     servers: RankCount = 1
     placement: Literal["dedicated", "colocated"] = "dedicated"
@@ -89,18 +82,6 @@ class ParameterServer(CheckpointOptions, SyncServerStrategy):
             )
         servers = [ServicePlacement("server", "colocated", colocated_with=worker) for worker in range(self.servers)]
         return Roles(tuple(servers))
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        if self.has_codec_options:
-            return ()
-        return (
-            Equivalence(ParameterServer(), "equals", DDP()),
-            Equivalence(ParameterServer(servers=2), "equals", DDP()),
-            Equivalence(ParameterServer(servers=2, partition="tensors"), "equals", DDP()),
-            Equivalence(ParameterServer(servers=2, partition="tensors", overlap=True), "equals", DDP()),
-            Equivalence(ParameterServer(servers=2, chunk_size=64), "equals", DDP()),
-            Equivalence(ParameterServer(servers=2, chunk_size=64, overlap=True), "equals", DDP()),
-        )
 
     def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:
         return ServerPartition.from_numels(

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from geartrain.comm.exchange_options import CodecOptions
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.synchronous_server import sync_server_step_cost
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.servers.partition import ServerPartition
 from geartrain.training.core.strategy import OnResize, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import AccumulationOptions, Count
@@ -53,10 +48,6 @@ class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
     @property
     def effect(self) -> TrainingEffect:
         return "lossy" if self.has_codec_options else "exact"
-
-    @property
-    def matches_single_process(self) -> bool:
-        return not self.has_codec_options  # A single worker's pushes cross the network too.
 
     @property
     def on_resize(self) -> OnResize:
@@ -102,24 +93,4 @@ class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
             return SyncServerService(ctx, task, self.make_partition, self.push_parts)
         return SyncServerWorker(
             ctx, task, self.make_partition, self.activation_checkpoint, self.num_microbatches, self.push_parts
-        )
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
-        workload = checkpointed_workload(workload, self.activation_checkpoint)
-        encoded_push = None
-        if (parts := self.push_parts) is not None:
-            from geartrain.strategies.servers.push_codec import push_cost
-
-            encoded_push = cache(partial(push_cost, parts, workload.gradient_dtype or workload.dtype))
-        return sync_server_step_cost(
-            self.make_partition,
-            workload,
-            placement,
-            batch,
-            compute_model,
-            colocated=self.placement == "colocated",
-            encoded_push=encoded_push,
         )

@@ -12,13 +12,12 @@ from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option, Placeholder
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.framework import FrameworkSpec, parse_framework
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy_format import format_strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, load_user_parts, validate_options
+from geartrain.training.core.strategy_options import load_user_parts, validate_options
 from geartrain.training.layout import ActivationCheckpoint
 from geartrain.training.task.kind import TaskKind
 
@@ -107,49 +106,9 @@ EFFECT_DESCRIPTIONS: Mapping[TrainingEffect, str] = {
 }
 """Describes how each class of strategy changes the result of training."""
 
-SearchSpace = Mapping[str, Sequence[object]]
 
 OnLostWorker = Literal["survives", "restarts", "ends"]
 OnResize = Literal["equal", "own", "parts", "refused"]
-
-
-@dataclass(frozen=True)
-class Equivalence:
-    """Declares that a special case of a strategy must produce the same weights as another strategy.
-
-    Unless both strategies are exact, nothing is claimed for a task that clips gradients or counts items such as tokens:
-    a worker that updates its own replica clips and normalizes only its own gradient.
-
-    Attributes:
-        special_case: The strategy with the options for which the equivalence holds.
-        relation: "equals" means bitwise equal on integer-valued data and with two workers. "close" means bitwise equal
-            if no rounding occurs, as on integer-valued data, and within `tolerance` otherwise.
-        reference: The simpler strategy to compare with.
-        num_workers: If set, the equivalence holds only for this many workers.
-        needs_linear_optimizer: It holds only if the update is linear in the gradients, as in SGD with or without
-            momentum.
-        tolerance: Relative and absolute tolerance for "close".
-    """
-
-    special_case: Strategy
-    relation: Literal["equals", "close"]
-    reference: Strategy
-    num_workers: int | None = None
-    needs_linear_optimizer: bool = False
-    tolerance: float = 1e-6
-
-    def unmet_condition(self, task: Task) -> str | None:
-        """Return why the equivalence is not claimed for `task`, or None if it is."""
-        import torch  # predictions use strategies without it
-
-        model = task.build_model(0)
-        if self.needs_linear_optimizer and type(task.build_optimizer(model)) is not torch.optim.SGD:
-            return "it holds only for SGD"
-        if self.special_case.effect == self.reference.effect == "exact":
-            return None
-        if task.max_grad_norm or task.compute_loss(model, task.example_batch(2)).items is not None:
-            return "it is not claimed with clipping or an item count"
-        return None
 
 
 @dataclass(frozen=True)
@@ -168,17 +127,14 @@ class Strategy(ABC):
     attribute, such as `effect = "lossy"`, overrides a property whose value does not depend on the options. The last
     six attributes are settings that every training step has. A field of the same name makes one an option.
 
+    A strategy describes only training. Its cost model, search space and test claims are separate, optional classes,
+    which the tools look up by its type.
+
     Attributes:
         summary: One line for listings. Without its own, a class is listed with the first line of its docstring.
         task_kind: The specialized tasks, such as graphs, that the strategy is limited to. None for general strategies.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
-        cost_includes_accumulation: Whether `cost` accounts for `AccumulationOptions`. If not, such runs are simulated.
-        cost_includes_sparse_gradients: Whether `cost` sends only the rows of sparse gradients that a step has touched.
-        search_space: The values that `plan` and `compare --search` try for each option, as the constructor takes
-            them, from the mildest to the one that changes learning most. `plan` and the papers' tuning try only those
-            that keep the strategy exact. A strategy without a `cost` takes part in the search only if it has its own.
-        plan_order: `plan` tries strategies and searches in ascending order. Of equally fast ones, it takes the first.
         on_lost_worker: Behavior when a worker's process or node fails. "restarts": all restart from the last
             checkpoint. "survives": the same, except that simulated workers continue. "ends": the run ends, because
             its state cannot be saved.
@@ -196,10 +152,6 @@ class Strategy(ABC):
     paper: ClassVar[Paper]
     task_kind: ClassVar[TaskKind | None] = None
     attach_unsupported_reason: ClassVar[str] = ""
-    cost_includes_accumulation: ClassVar[bool] = False
-    cost_includes_sparse_gradients: ClassVar[bool] = False
-    search_space: ClassVar[SearchSpace] = {}
-    plan_order: ClassVar[int] = 0
     on_lost_worker: ClassVar[OnLostWorker] = "restarts"
 
     participation: float = 1.0
@@ -276,11 +228,6 @@ class Strategy(ABC):
         return False
 
     @property
-    def matches_single_process(self) -> bool:
-        """Whether a single worker produces bitwise the same weights as a plain training loop."""
-        return True
-
-    @property
     def can_skip_steps(self) -> bool:
         """Whether the hooks use `Context.membership` and define `skip_step`, so that workers need not train."""
         return False
@@ -293,10 +240,6 @@ class Strategy(ABC):
     def can_use_quorum(self) -> bool:
         """Whether all exchanges between replicas go through `Context.membership`, so that hosts may come and go."""
         return False
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        """Return the special cases in which this strategy must match a simpler one."""
-        return ()
 
     # --- before the ranks start ---------------------------------------------------------------------------------------
 
@@ -352,34 +295,7 @@ class Strategy(ABC):
         """Return what a user should know about training `task` with this strategy, such as lost overlap."""
         return ()
 
-    # --- predictions and reports --------------------------------------------------------------------------------------
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        """Return the analytical cost of one training step, averaged over `steps_per_period` steps.
-
-        Implementing this is optional and speeds up `plan` and `predict`. Byte and message counts are exact from the
-        second cycle on, excluding shutdown traffic.
-
-        Args:
-            workload: Description of one training step.
-            placement: Assignment of workers and services to devices.
-            batch: Global batch size.
-            compute_model: Estimates compute time on the devices.
-        """
-        raise StrategyError(f"{self.name} has no analytical model; `geartrain predict` simulates it")
-
-    @property
-    def has_analytical_model(self) -> bool:
-        """Whether the strategy implements `cost`. If not, `predict` simulates a few steps instead."""
-        if isinstance(self, AccumulationOptions) and self.num_microbatches > 1:
-            return self.cost_includes_accumulation
-        return type(self).cost is not Strategy.cost
-
-    def search_starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
-        """Return the configurations from which `plan` tunes `search_space`, or none if trying them is pointless."""
-        return [self]
+    # --- the pattern of steps -----------------------------------------------------------------------------------------
 
     @property
     def steps_per_period(self) -> int:
@@ -387,23 +303,12 @@ class Strategy(ABC):
         return 1
 
     @property
-    def steps_per_wait(self) -> int:
-        """The number of steps after which a worker's waits repeat. Simulated step times average over such cycles.
-
-        A worker that runs ahead of its messages takes several steps at full speed, and then waits once.
-        """
-        return self.steps_per_period
-
-    @property
     def profiling_steps(self) -> int:
         """The number of initial steps in which the strategy takes measurements or has not reached steady state.
 
-        These steps are not representative, so predicted and compared step times exclude them. Without an analytical
-        model, the default is the first cycle of a periodic strategy, in which staggered transfers are still starting.
+        These steps are not representative, so predicted and compared step times exclude them.
         """
-        if self.has_analytical_model or self.steps_per_period == 1:
-            return 0
-        return self.steps_per_period
+        return 0
 
     def samples_per_step(self, task: Task, batch: int) -> int:
         """Return the number of samples per step, for reports. Strategies that use the whole dataset ignore `batch`."""

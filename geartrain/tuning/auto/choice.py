@@ -13,6 +13,7 @@ from geartrain.common.units import format_memory, format_time
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import local_batch_sizes, set_node_speeds, slowest_worker_compute
 from geartrain.simulator.rank_memory import most_memory_constrained_rank
 from geartrain.simulator.workload.spec import Layer, Workload
@@ -336,7 +337,7 @@ def _step_time(job: AutoJob, evaluated: EvaluatedStrategy[Strategy]) -> float:
         return evaluated.seconds
     # Its cost model counts whole tables, but `ddp` sends only the rows that a step has touched.
     workload = replace(job.workload, layers=tuple(_with_touched_rows(job, layer) for layer in job.workload.layers))
-    return evaluated.strategy.cost(workload, job.placement, job.batch, job.compute_model).step_time
+    return CostModel.of(evaluated.strategy).step_cost(workload, job.placement, job.batch, job.compute_model).step_time
 
 
 def _with_touched_rows(job: AutoJob, layer: Layer) -> Layer:

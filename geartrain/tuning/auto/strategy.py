@@ -16,7 +16,9 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.checkpoint.resharding import LazyWorkerStates
 from geartrain.training.core.buckets import trainable_parameters
@@ -118,12 +120,6 @@ class Auto(Strategy):
         )
         return with_batch_shares(job).placement
 
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        resolved = self.resolve_options(workload, placement, batch, compute_model)
-        return resolved.cost(workload, placement, batch, compute_model)
-
     def bind(self, ctx: Context, task: Task) -> TaskWorker:
         raise StrategyError(
             "auto has not chosen a strategy yet.\n"
@@ -152,6 +148,19 @@ class Auto(Strategy):
 
         state = parse_choice(text).reshard_state(LazyWorkerStates(len(states), read_without_choice), rank, num_workers)
         return {**state, "hooks": {**state["hooks"], _CHOICE_KEY: text}}
+
+
+@describes(Auto)
+class AutoCostModel(CostModel):
+    """The cost of a step of `auto`."""
+
+    strategy: Auto
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        return CostModel.of(resolved).step_cost(workload, placement, batch, compute_model)
 
 
 def _without_choice(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -34,6 +34,7 @@ from geartrain.run.rank_agreement import agree_on_runs, check_same
 from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid, unchecked_copy
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
 from geartrain.strategies.data_parallel.single import Single
@@ -346,7 +347,7 @@ def _default_steps(runs: Sequence[Run], has_target: bool) -> int:
     if runs[0].task is None and any(run.strategy.effect == "chosen" for run in runs):
         periods.append(LONGEST_PERIOD)  # a workload's steps stand for a long run, so any period may be chosen
     longest = _longest_covered(periods)
-    profiling_steps = _longest_covered(run.strategy.profiling_steps for run in runs)
+    profiling_steps = _longest_covered(CostModel.of(run.strategy).warmup_steps for run in runs)
     if has_target:
         return max(DEFAULT_STEPS_WITH_TARGET, WARMUP_STEPS + longest)
     if runs[0].task is not None:

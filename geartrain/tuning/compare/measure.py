@@ -31,6 +31,7 @@ from geartrain.run.run import Run, unchecked_copy
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import collect_missing_dtypes
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
 from geartrain.simulator.rank_memory import rank_memory
 from geartrain.simulator.step_cost import Cost
@@ -43,6 +44,7 @@ from geartrain.training.task.dry_run import has_batch_norm
 from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trace.run_files import to_jsonable
 from geartrain.training.trainer import Trainer, WorkerResult
+from geartrain.tuning.conformance.claims import Claims
 
 
 def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory) -> RunSetup:
@@ -51,7 +53,7 @@ def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory)
     warmup_steps = setup.warmup_steps
     # Where step times are ranked, they must be those of the steady state. A time to target includes all steps.
     if not options.has_target:
-        warmup_steps += run.strategy.profiling_steps
+        warmup_steps += CostModel.of(run.strategy).warmup_steps
     values = {
         "strategy": ONE_WORKER if options.is_one_worker else setup.strategy,
         "warmup_steps": warmup_steps,
@@ -109,14 +111,16 @@ def _measure(
     prepared = prepare(run, options, preflight, engines, workload, _periodic_checkpoints(run, options, preflight))
     trainer = prepared.trainer
     cost = None
-    if workload is not None and run.strategy.has_analytical_model:
-        cost = trainer.strategy.cost(workload, prepared.placement, run.batch, formula_compute_model(run, engines))
+    if workload is not None and CostModel.of(run.strategy).is_analytical:
+        cost = CostModel.of(trainer.strategy).step_cost(
+            workload, prepared.placement, run.batch, formula_compute_model(run, engines)
+        )
     engine = engine_for(run, engines)
     result = initial_result(setup, run, options, preflight, prepared)
     if result.chosen is not None:
         result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
         if not options.has_target:
-            result = result.replace(warmup_steps=result.warmup_steps + trainer.strategy.profiling_steps)
+            result = result.replace(warmup_steps=result.warmup_steps + CostModel.of(trainer.strategy).warmup_steps)
     if run.task is not None:  # lost overlap, for example, changes a ranking but no model
         result = result.with_warnings(run.strategy.warnings_for_task(run.task))
     if _is_exact_special_case(trainer, run.workers):
@@ -189,7 +193,7 @@ def _is_exact_special_case(trainer: Trainer, workers: int) -> bool:
     task = trainer.task
     if strategy.effect == "exact" or isinstance(task, TimingOnlyTask):
         return False
-    for claim in strategy.equivalences():
+    for claim in Claims.of(strategy).equivalences():
         if claim.special_case != strategy or claim.reference.effect != "exact":
             continue
         if claim.num_workers in (None, workers) and claim.unmet_condition(task) is None:

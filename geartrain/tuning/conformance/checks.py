@@ -18,6 +18,7 @@ from geartrain.common.options import Option
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
 from geartrain.simulator.prediction.simulated_cost import traffic_per_step
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -27,13 +28,14 @@ from geartrain.strategies import parse
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.core.strategy import Equivalence, Strategy, check_task_kind
+from geartrain.training.core.strategy import Strategy, check_task_kind
 from geartrain.training.core.user_part import UserPart
 from geartrain.training.task.definition import Task
 from geartrain.training.task.dry_run import is_batch_norm
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trainer import Trainer
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.conformance.parts import check_aggregator, check_codec, check_outer_optimizer
 from geartrain.tuning.conformance.reference import ReferenceRun, l2_distance, train_in_one_process
 from geartrain.tuning.conformance.report import CheckOutcome
@@ -100,7 +102,7 @@ class ConformanceSuite:
             ("resume", partial(self.check_resume, strategy)),
             ("bytes", partial(self.check_predicted_traffic, strategy)),
         ]
-        for claim in strategy.equivalences():
+        for claim in Claims.of(strategy).equivalences():
             checks.append(("equivalence", partial(self.check_declared_equivalence, claim)))
         if strategy.effect != "exact":  # otherwise single_process covers it
             checks.append(("communication", partial(self.check_workers_share_updates, strategy)))
@@ -139,7 +141,7 @@ class ConformanceSuite:
         check_task_kind(strategy, self.task)
         if strategy.effect == "exact" or self.is_trial:
             workers = self.workers
-        elif strategy.matches_single_process and _supports_one_worker(strategy):
+        elif Claims.of(strategy).matches_single_process and _supports_one_worker(strategy):
             workers = 1
         else:
             return CheckOutcome("skipped", "it does not claim to match a plain loop")
@@ -221,7 +223,7 @@ class ConformanceSuite:
         placement = self._placement(strategy, self.workers)
         period = strategy.steps_per_period
         cost_args = (self._traced_workload, placement, self.batch)
-        predicted = strategy.resolve_options(*cost_args).cost(*cost_args).sent
+        predicted = CostModel.of(strategy.resolve_options(*cost_args)).step_cost(*cost_args).sent
         record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * period)
         measured = traffic_per_step(record, warmup=period, steps=period)
         for rank, (sent, expected) in enumerate(zip(measured, predicted, strict=True)):
@@ -385,7 +387,7 @@ class ConformanceSuite:
         return _run_check_catching_errors(partial(self.check_matches_single_process, parse("ddp")))
 
     def _why_traffic_is_unknown(self, strategy: Strategy) -> str | None:
-        if not strategy.has_analytical_model:
+        if not CostModel.of(strategy).is_analytical:
             return "it has no cost() to compare with"
         if strategy.requirements.timing_dependent:
             return "its messages depend on timing"

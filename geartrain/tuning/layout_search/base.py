@@ -12,6 +12,8 @@ from geartrain.common.units import format_memory
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs.cache import CostCache
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.rank_memory import most_memory_constrained_rank
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
@@ -133,17 +135,24 @@ class LayoutSearch(PrecisionOptions, Strategy):
             )
         return self.search(workload, placement, batch, compute_model).strategy
 
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        resolved = self.resolve_options(workload, placement, batch, compute_model)
-        return resolved.cost(workload, placement, batch, compute_model)
-
     def bind(self, ctx: Context, task: Task) -> Worker:
         raise StrategyError(
             f"{self.name} has not chosen a layout yet.\n"
             "  bind the result of resolve_options(workload, placement, batch), or use geartrain.train"
         )
+
+
+@describes(LayoutSearch)
+class LayoutSearchCostModel(CostModel):
+    """The cost of a step of `LayoutSearch`."""
+
+    strategy: LayoutSearch
+
+    def step_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        return CostModel.of(resolved).step_cost(workload, placement, batch, compute_model)
 
 
 @dataclass(frozen=True, kw_only=True)

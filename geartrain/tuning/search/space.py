@@ -10,16 +10,18 @@ from dataclasses import dataclass, replace
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.parts import part_entry_points
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.strategy import SearchSpace, Strategy
+from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_options import changed_options
 from geartrain.training.core.strategy_parser import replace_options
 from geartrain.training.task.definition import Task
 from geartrain.tuning.search.candidate import Candidate
+from geartrain.tuning.search_space import OptionValues, SearchSpace
 
 _MAX_VARIANTS = 500
 """A larger search space is sampled at even intervals, since every combination costs a prediction for each batch."""
@@ -36,12 +38,12 @@ class Family:
     """
 
     start: Strategy
-    learning_options: SearchSpace
-    timing_options: SearchSpace
+    learning_options: OptionValues
+    timing_options: OptionValues
     is_required: bool
 
     @staticmethod
-    def of(start: Strategy, space: SearchSpace, *, is_required: bool) -> Family:
+    def of(start: Strategy, space: OptionValues, *, is_required: bool) -> Family:
         """Divide the options of `space` that `start` leaves at their defaults."""
         learning_options = {}
         timing_options = {}
@@ -97,7 +99,7 @@ def list_families(task: Task, named: Sequence[Strategy] | None) -> list[Family]:
     """Return the families of the `named` strategies, or else of all registered ones that suit the task."""
     if named is not None:
         distributed = [strategy for strategy in named if not isinstance(strategy, Single)]
-        return [Family.of(strategy, strategy.search_space, is_required=True) for strategy in distributed]
+        return [Family.of(strategy, SearchSpace.of(strategy).options, is_required=True) for strategy in distributed]
     families = []
     for entry in STRATEGY_REGISTRY.values():
         if entry.kind is Single or entry.kind.task_kind not in (None, task.kind):
@@ -107,7 +109,9 @@ def list_families(task: Task, named: Sequence[Strategy] | None) -> list[Family]:
         if start.requirements.aggregating_switch or start.effect == "chosen":
             continue
         # The values that a preset inherits are tried with the strategy that it is a preset of.
-        space = vars(entry.kind).get("search_space", {})
+        space = SearchSpace.of(start).options
+        if SearchSpace.registered_for(entry.kind) is None:
+            space = {}
         families.append(Family.of(start, space, is_required=bool(space)))
     return families
 
@@ -136,7 +140,7 @@ class StepPredictor:
 
     def can_predict(self, strategy: Strategy) -> bool:
         """Return whether there is a formula for `strategy`. Simulating all others would cost more than racing some."""
-        return self._spec is not None and strategy.has_analytical_model
+        return self._spec is not None and CostModel.of(strategy).is_analytical
 
     def __call__(self, strategy: Strategy, workers: int, batch: int) -> float:
         """Return the seconds of a step, or infinity if the run is invalid or does not fit in memory."""
@@ -152,7 +156,7 @@ class StepPredictor:
         return step_time + (measured - predicted) * min(1.0, compute / predicted)
 
     def _prediction(self, strategy: Strategy, workers: int, batch: int) -> Prediction | None:
-        if self._spec is None or not strategy.has_analytical_model:
+        if self._spec is None or not CostModel.of(strategy).is_analytical:
             return None
         if strategy.needs_dense_gradients and self._spec.workload.sparse_gradient_modules:
             return None

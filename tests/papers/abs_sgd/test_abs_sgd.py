@@ -13,6 +13,7 @@ from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, St
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ConstantCompute
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors
@@ -168,7 +169,7 @@ def test_default_batches_follow_speed_on_slow_networks(rate):
     assert fast / slow == pytest.approx(2, abs=0.3)
 
     last_step = record.logs[0].steps[-1]
-    predicted = ABSSGD().cost(workload, spec.placement(), 16)
+    predicted = CostModel.of(ABSSGD()).step_cost(workload, spec.placement(), 16)
     assert predicted.step_time == pytest.approx(last_step.end - last_step.begin, rel=0.1)
     assert predicted.compute > 0.85 * predicted.step_time
 
@@ -227,7 +228,7 @@ def test_cost_model_is_close_to_simulation():
     record, _ = count_samples(strategy, place)
     steps = record.logs[0].steps
     measured = (steps[-1].end - steps[1].end) / (len(steps) - 2)
-    form = strategy.cost(task_workload(Digits()), Placement(place, 4), 64)
+    form = CostModel.of(strategy).step_cost(task_workload(Digits()), Placement(place, 4), 64)
     assert form.step_time == pytest.approx(measured, rel=0.1)
 
 

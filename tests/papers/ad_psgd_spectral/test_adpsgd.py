@@ -18,6 +18,7 @@ from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides, Straggler
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ConstantCompute
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -217,7 +218,7 @@ def test_cost_notes_report_spectral_gap():
         ("dpsgd:hierarchical=true", "gap 1 .* 2 "),
     ):
         cluster = NODES_OF_8 if "hier" in text else CLUSTER
-        cost = parse(text).cost(task_workload(IntegerGradTask()), Placement(cluster, 16), 32)
+        cost = CostModel.of(parse(text)).step_cost(task_workload(IntegerGradTask()), Placement(cluster, 16), 32)
         assert any(re.search(pattern, note) for note in cost.notes), cost.notes
 
 
@@ -409,7 +410,7 @@ def test_cost_model_matches_simulation(text):
     workload = task_workload(Digits())
     engine = SimulatedEngine(ConstantCompute(1e-6))
     record = engine.run(Trainer(strategy=strategy, task=Digits(), steps=4, batch=16), CLUSTER, workers=8)
-    cost = strategy.cost(workload, Placement(CLUSTER, 8), 16, ConstantCompute(1e-6))
+    cost = CostModel.of(strategy).step_cost(workload, Placement(CLUSTER, 8), 16, ConstantCompute(1e-6))
     step_records = record.logs[0].steps
     assert cost.step_time == pytest.approx((step_records[-1].end - step_records[0].end) / 3, rel=0.03)
 
@@ -462,7 +463,7 @@ def test_hierarchical_traffic_matches_cost_model(graph):
     strategy = DPSGD(graph=graph, hierarchical=True)
     task = IntegerGradTask()
     record = SIMULATED.run(StepRunner(strategy, task, steps=2, batch=16), NODES_OF_8, workers=12)
-    cost = strategy.cost(task_workload(task), Placement(NODES_OF_8, 12), 16)
+    cost = CostModel.of(strategy).step_cost(task_workload(task), Placement(NODES_OF_8, 12), 16)
     for log, sent in zip(record.logs, cost.sent, strict=True):
         ops = [op for op in log.ops if log.steps[0].begin <= op.posted < log.steps[-1].end]
         assert (sum(op.nbytes for op in ops) / 2, sum(op.messages for op in ops) / 2) == (sent.nbytes, sent.messages)

@@ -8,6 +8,7 @@ from geartrain.simulator.cluster import Overrides
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
@@ -103,9 +104,9 @@ def test_proportional_split_uses_largest_remainder():
 
 
 def test_cost_model_uses_proportional_batch_sizes():
-    equal = parse("cocod_sgd").cost(workload(), Placement(cluster(0.5, 2, HALF_SPEED), 2), BATCH)
+    equal = CostModel.of(parse("cocod_sgd")).step_cost(workload(), Placement(cluster(0.5, 2, HALF_SPEED), 2), BATCH)
     by_speed = Placement(cluster(0.5, 2, HALF_SPEED).model_copy(update={"batch_split": "speed"}), 2)
     set_node_speeds(by_speed, workload(), BATCH, DEFAULT_COMPUTE)
-    proportional = parse("cocod_sgd").cost(workload(), by_speed, BATCH)
+    proportional = CostModel.of(parse("cocod_sgd")).step_cost(workload(), by_speed, BATCH)
     # 64 samples at speeds 1 and 2: 21 and 43 in place of 32 and 32; the slower one decides, at half speed.
     assert proportional.compute / equal.compute == pytest.approx(43 / 64, rel=0.05)

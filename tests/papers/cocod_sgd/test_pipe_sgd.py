@@ -8,6 +8,7 @@ import geartrain
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
@@ -78,7 +79,7 @@ def test_one_step_delay_halves_stable_learning_rate(rate, is_stable):
 def test_a_step_takes_the_longer_of_computing_and_the_all_reduce(ratio):
     place = cluster(ratio)
     assert round_time("pipe_sgd", place) == pytest.approx(max(1.0, ratio) * local_step_time(place), rel=2e-3)
-    cost = parse("pipe_sgd").cost(workload(), Placement(place, 4), BATCH)
+    cost = CostModel.of(parse("pipe_sgd")).step_cost(workload(), Placement(place, 4), BATCH)
     assert cost.step_time == pytest.approx(round_time("pipe_sgd", place), rel=1e-6)
 
 

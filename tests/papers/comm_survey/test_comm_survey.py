@@ -28,6 +28,7 @@ from geartrain.papers.comm_survey.mg_wfbp.tensor_fusion import fuse_tensors
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.simulated import simulate
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -142,7 +143,7 @@ def test_mg_wfbp_groups_match_cost_model(name):
     sizes = [op.size for op in record.logs[0].ops if last.begin <= op.posted < last.end]
     assert sum(sizes) == task_workload(task).gradient_bytes
     assert 1 <= len(sizes) < len(task_workload(task).parameters)
-    cost = parse("mg_wfbp").cost(task_workload(task), Placement(load_cluster(name), 4), 64)
+    cost = CostModel.of(parse("mg_wfbp")).step_cost(task_workload(task), Placement(load_cluster(name), 4), 64)
     (note,) = cost.notes
     assert [int(word) for word in note.split() if word.isdigit()] == [len(sizes)]
 
@@ -408,7 +409,7 @@ def test_top_k_at_one_percent_density_sends_two_percent_of_bytes():
     workload = task_workload(Digits())
     for workers in (2, 3, 8):
         place = Placement(load_cluster("local"), workers)
-        sparse, dense = (parse(text).cost(workload, place, 64).sent[0] for text in ("top_k", "ddp"))
+        sparse, dense = (CostModel.of(parse(text)).step_cost(workload, place, 64).sent[0] for text in ("top_k", "ddp"))
         assert sparse.nbytes / (workers - 1) <= 0.03 * workload.gradient_bytes
         assert sparse.nbytes / dense.nbytes == pytest.approx(0.01 * workers, rel=0.02)  # all-gather grows with W
 
@@ -437,7 +438,7 @@ def test_cost_model_matches_simulation_without_contention(text):
     strategy = parse(text)
     training = Trainer(strategy=strategy, task=Digits(), steps=3, batch=64, evaluate=False)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, cluster, workers=4)
-    cost = strategy.cost(task_workload(Digits()), Placement(cluster, 4), 64)
+    cost = CostModel.of(strategy).step_cost(task_workload(Digits()), Placement(cluster, 4), 64)
     # The cost model omits the few kernels that propagate the non-finite flag.
     assert mean_step_statistics(compute_run_time_breakdown(record)).step_time == pytest.approx(cost.step_time, rel=0.02)
     assert cost.codec > 0
@@ -448,7 +449,7 @@ def test_memory_estimate_includes_residuals():
     place = Placement(CLUSTER, 2)
     workload = task_workload(Digits())
     kept = [
-        parse(text).cost(workload, place, 64).memory.get("residual", 0) / workload.gradient_bytes
+        CostModel.of(parse(text)).step_cost(workload, place, 64).memory.get("residual", 0) / workload.gradient_bytes
         for text in ("qsgd", "top_k", "top_k:momentum_correction=true", "sign_sgd")
     ]
     assert kept == [0, 1, 2, 3]

@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
 from tests.strategies.non_iid import train
@@ -89,7 +90,7 @@ def test_round_time_is_flat_until_all_reduce_exceeds_delay(delay):
         expected = 4 + max(0.0, ratio - delay)
         text = f"dasgd:delay={delay}"
         assert round_time(text, network) == pytest.approx(expected * local_step_time(network), rel=1e-3)
-        cost = parse(text).cost(workload(), Placement(network, 4), BATCH)
+        cost = CostModel.of(parse(text)).step_cost(workload(), Placement(network, 4), BATCH)
         assert 4 * cost.step_time == pytest.approx(round_time(text, network), rel=1e-9)
         assert 4 * cost.exposed_communication == pytest.approx(
             max(0.0, ratio - delay) * local_step_time(network), abs=1e-9
@@ -101,7 +102,8 @@ def test_weak_scaling_is_perfect_while_all_reduce_is_hidden():
     network = cluster(0.5).model_copy(update={"collectives": cluster(0.5).collectives.model_copy(update=TREE)})
     times = {
         name: [
-            parse(name).cost(workload(), Placement(network, workers), 16 * workers).step_time for workers in (2, 4, 16)
+            CostModel.of(parse(name)).step_cost(workload(), Placement(network, workers), 16 * workers).step_time
+            for workers in (2, 4, 16)
         ]
         for name in ("dasgd:delay=4", "ddp:overlap=false")
     }

@@ -8,6 +8,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.papers.daso.schedule import LossAdaptiveSyncSchedule
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
@@ -77,7 +78,9 @@ def test_local_skip_saves_the_predicted_traffic_and_time():
     record = run(SIMULATED, StepRunner(strategy, CurveFitTask(), steps=12, batch=8), 4, cluster=PAIRS)
     assert sent_per_step(record, 12, 4) == list(predicted_traffic(strategy, CurveFitTask(), 4, cluster=PAIRS))
     seconds = round_time(str(strategy), PAIRS, tensors=20)
-    assert 4 * strategy.cost(workload(20), Placement(PAIRS, 4), BATCH).step_time == pytest.approx(seconds, rel=1e-3)
+    assert 4 * CostModel.of(strategy).step_cost(workload(20), Placement(PAIRS, 4), BATCH).step_time == pytest.approx(
+        seconds, rel=1e-3
+    )
     assert seconds < round_time("daso", PAIRS, tensors=20)
 
 
@@ -239,7 +242,7 @@ def test_traffic_matches_cost_model(machines, options):
 
 @pytest.mark.parametrize("machines", [PAIRS, UNEQUAL, ONE_NODE], ids=["pairs", "unequal", "one"])
 def test_round_time_matches_cost_model(machines):
-    cost = parse("daso").cost(workload(20), Placement(machines, 4), BATCH)
+    cost = CostModel.of(parse("daso")).step_cost(workload(20), Placement(machines, 4), BATCH)
     assert 4 * cost.step_time == pytest.approx(round_time("daso", machines, tensors=20), rel=1e-3)
 
 
@@ -259,9 +262,9 @@ def test_more_machines_add_no_time_while_average_is_hidden():
         exposed[text] = [
             round_time(text, network, workers) / cycle - local_step_time(network, workers) for workers in (2, 8)
         ]
-    arithmetic = parse("daso:delay=2").cost(workload(), Placement(network, 2), BATCH).compute - local_step_time(
-        network, 2
-    )
+    arithmetic = CostModel.of(parse("daso:delay=2")).step_cost(
+        workload(), Placement(network, 2), BATCH
+    ).compute - local_step_time(network, 2)
     assert exposed["daso:delay=2"] == pytest.approx([arithmetic, arithmetic], abs=1e-3 * local_step_time(network, 8))
     few, many = exposed["ddp:overlap=false"]
     assert many > 1.5 * few > 0

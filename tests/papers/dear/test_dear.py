@@ -16,6 +16,7 @@ from geartrain.papers.dear.method import DeAR
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -171,7 +172,7 @@ def test_traffic_matches_cost_model(text, workers):
     strategy = parse(text)
     task = Deep()
     record = run(SIMULATED, StepRunner(strategy, task, 3, 2 * workers), workers)
-    expected = strategy.cost(task_workload(task), Placement(CLUSTER, workers), 2 * workers).sent
+    expected = CostModel.of(strategy).step_cost(task_workload(task), Placement(CLUSTER, workers), 2 * workers).sent
     assert sent_per_step(record, 3, 1) == list(expected)
 
 
@@ -288,7 +289,7 @@ def test_tuning_finds_near_optimal_bucket_size():
     record = SimulatedEngine(DEFAULT_COMPUTE).run(main, cluster, workers=workers, meta=True)
     assert len(set(chosen)) == 1  # worker 0's choice holds for all
     grid = [round(1e6 * 10 ** (k / 10)) for k in range(21)]
-    times = [DeAR(bucket_size=size).cost(workload, place, 128).step_time for size in grid]
+    times = [CostModel.of(DeAR(bucket_size=size)).step_cost(workload, place, 128).step_time for size in grid]
     assert max(times) > 1.2 * min(times)
     assert record.results[0] <= 1.03 * min(times)
 
@@ -305,7 +306,7 @@ def test_cost_model_matches_simulation(text, cluster):
     workload = get_workload("resnet50")
     training = Trainer(strategy=strategy, task=TimingOnlyTask(workload), steps=4, batch=256)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, load_cluster(cluster), workers=8, meta=True)
-    expected = strategy.cost(workload, Placement(load_cluster(cluster), 8), 256)
+    expected = CostModel.of(strategy).step_cost(workload, Placement(load_cluster(cluster), 8), 256)
     assert step_time(record) == pytest.approx(expected.step_time, rel=1e-9)
 
 
@@ -491,7 +492,7 @@ def test_real_ring_traffic_matches_cost_model():
     steps = 3
     record = run(real_engine(), StepRunner(strategy, task, steps, 6), 3)
     assert equal(record.results[0]["weights"], weights(str(strategy), task, 3, steps=steps, batch=6))
-    expected = strategy.cost(task_workload(task), Placement(CLUSTER, 3), 6).sent
+    expected = CostModel.of(strategy).step_cost(task_workload(task), Placement(CLUSTER, 3), 6).sent
     for log, traffic in itertools.zip_longest(record.logs, expected):
         messages = [op for op in log.ops if op.task_name == "dear"]
         assert sum(op.nbytes for op in messages) == steps * traffic.nbytes

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors
@@ -114,7 +115,7 @@ def test_round_time_matches_cost_model(machines, period):
     steps = 2 * period + 1
     spec = RunSpec(workload=workload, cluster=machines, strategy=strategy, ranks=4, batch=512)
     marks = run_on_meta_tensors(spec, steps).logs[0].steps
-    cost = strategy.cost(workload, spec.placement(), 512, spec.framework_compute_model)
+    cost = CostModel.of(strategy).step_cost(workload, spec.placement(), 512, spec.framework_compute_model)
     assert cost.step_time == pytest.approx((marks[2 * period].begin - marks[period].begin) / period, rel=0.01)
     assert (
         sum(sent.nbytes for sent in cost.sent[:4])

@@ -13,6 +13,7 @@ from geartrain.papers.dreamddp.layer_schedule import (
     search_layer_to_step_assignment,
 )
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import simulate
@@ -149,7 +150,9 @@ def test_speedup_peaks_when_all_reduce_lasts_one_period_of_backward(ratio, sched
         network
     )
     assert result == pytest.approx(expected_period_time(ratio, schedule), rel=0.02)
-    cost = parse(f"dreamddp:period={PERIOD},schedule={schedule}").cost(workload(LAYERS), Placement(network, 4), BATCH)
+    cost = CostModel.of(parse(f"dreamddp:period={PERIOD},schedule={schedule}")).step_cost(
+        workload(LAYERS), Placement(network, 4), BATCH
+    )
     assert PERIOD * cost.step_time == pytest.approx(result * local_step_time(network), rel=1e-3)
     gain = (PERIOD + ratio) / result  # over local SGD of the same period
     assert gain > 1.3 if ratio == 3.0 else 0.99 < gain < 1.05

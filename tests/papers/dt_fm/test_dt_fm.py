@@ -19,6 +19,7 @@ from geartrain.papers.dt_fm.placement_cost import (
 )
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from tests.conformance.harness import StepRunner, run
@@ -114,20 +115,25 @@ def simulated_seconds(strategy, workload, placement, batch):
 def test_prediction_on_unequal_links_matches_simulation(seed, schedule):
     arguments = small_llama()[1], linked_by(1e5 * random_symmetric(8, seed)), 32
     strategy = gt.Parallel(pp=4, num_microbatches=4, schedule=schedule)
-    assert strategy.cost(*arguments).step_time == pytest.approx(simulated_seconds(strategy, *arguments), rel=0.05)
+    assert CostModel.of(strategy).step_cost(*arguments).step_time == pytest.approx(
+        simulated_seconds(strategy, *arguments), rel=0.05
+    )
 
 
 def test_stages_on_one_node_share_its_link():
     arguments = small_llama()[1], nodes_of(4, workers=8, across=1e5), 32
     strategy = gt.Parallel(pp=4, num_microbatches=4, rank_order=[0, 4, 1, 5, 2, 6, 3, 7])
     # The largest stage assumes that the others send as much. Without sharing, the ratio would be about 0.3.
-    assert 1 <= strategy.cost(*arguments).step_time / simulated_seconds(strategy, *arguments) < 1.2
+    assert 1 <= CostModel.of(strategy).step_cost(*arguments).step_time / simulated_seconds(strategy, *arguments) < 1.2
 
 
 def test_search_equals_brute_force_over_rank_orders():
     arguments = small_llama()[1], linked_by(1e5 * random_symmetric(4, 0)), 8
     result = gt.DTFM(pp=2).search(*arguments)
-    times = [replace(result.strategy, rank_order=order).cost(*arguments).step_time for order in permutations(range(4))]
+    times = [
+        CostModel.of(replace(result.strategy, rank_order=order)).step_cost(*arguments).step_time
+        for order in permutations(range(4))
+    ]
     assert result.seconds == pytest.approx(min(times), rel=0.01) and max(times) > 1.2 * min(times)
 
 
@@ -135,7 +141,7 @@ def test_stages_are_replicated_if_that_beats_sharding_them():
     arguments = small_llama()[1], linked_by(1e5 * random_symmetric(4, 0)), 8
     replicated = gt.DTFM(pp=2).search(*arguments)
     assert replicated.strategy.dp_shard == 1
-    assert replicated.seconds < replace(replicated.strategy, dp_shard=0).cost(*arguments).step_time
+    assert replicated.seconds < CostModel.of(replace(replicated.strategy, dp_shard=0)).step_cost(*arguments).step_time
 
 
 def test_communication_overlaps_compute_and_larger_batches_hide_slow_replica_links():

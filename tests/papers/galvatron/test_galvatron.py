@@ -11,6 +11,7 @@ from geartrain.papers.galvatron.layer_parallelism import (
     build_per_layer_strategy,
     enumerate_layer_parallelism,
 )
+from geartrain.simulator.costs.model import CostModel
 from tests.papers.galvatron.galvatron_published_costs import BERT, VIT, best_plans
 from tests.papers.shared.layout_searches import nodes_of, small_llama
 
@@ -90,7 +91,7 @@ def test_search_beats_uniform_layouts_and_is_close_to_brute_force_over_the_step_
     costs = {}
     for plan, zero_stage in product(product(enumerate_layer_parallelism(2), repeat=4), (0, 3)):
         strategy = build_per_layer_strategy(gt.Parallel(), dict(zip(LAYERS, plan, strict=True)), zero_stage)
-        cost = strategy.cost(*arguments)
+        cost = CostModel.of(strategy).step_cost(*arguments)
         costs[strategy] = cost.step_time, sum(cost.memory.values())
     sizes = [size for plan, (_, size) in costs.items() if not plan.overrides]
     times = []

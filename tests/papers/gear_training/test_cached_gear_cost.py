@@ -16,6 +16,7 @@ from geartrain.papers.gear_training.cached_gear.cost import expected_items
 from geartrain.papers.gear_training.experiment import CLUSTER
 from geartrain.papers.gear_training.workload import ItemPopularity
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
@@ -79,7 +80,7 @@ def two_tower_workload():
 def assert_matches_simulation(task, workload, text, workers, batch, *, warmup, steps, tolerance):
     options = {"engine": "simulated", "cluster": CLUSTER, "evaluate": False}
     result = gt.train(task, strategy=text, workers=workers, batch=batch, steps=warmup + steps, **options)
-    cost = parse(text).cost(workload, Placement(CLUSTER, workers), batch)
+    cost = CostModel.of(parse(text)).step_cost(workload, Placement(CLUSTER, workers), batch)
     seconds = (result.loss_times[warmup + steps] - result.loss_times[warmup]) / steps
     nbytes = (result.cumulative_bytes[warmup + steps] - result.cumulative_bytes[warmup]) / steps
     assert cost.step_time == pytest.approx(seconds, rel=tolerance)
@@ -120,7 +121,9 @@ def test_encoder_that_is_called_twice_is_predicted_and_one_without_ids_is_refuse
     assert workload.popularity.lookups_per_sample == pytest.approx(4)
     assert sum(workload.popularity.num_items) == 20
     with pytest.raises(StrategyError):
-        gt.CachedGear().cost(cached_task_workload(tiny_item_task(encoder="head")), Placement(CLUSTER, 2), 8)
+        CostModel.of(gt.CachedGear()).step_cost(
+            cached_task_workload(tiny_item_task(encoder="head")), Placement(CLUSTER, 2), 8
+        )
 
 
 @pytest.mark.extended

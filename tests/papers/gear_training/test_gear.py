@@ -14,6 +14,7 @@ from geartrain.papers.shared.setups import changed_cluster
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -215,7 +216,7 @@ def timed(text, workers, cluster):
     training = Trainer(strategy=strategy, task=DEEP, steps=7, batch=256, evaluate=False)
     record = run(SimulatedEngine(model), training, workers, meta=True, cluster=cluster)
     ends = [max(log.steps[index].end for log in record.logs) for index in (-2, -1)]
-    cost = strategy.cost(task_workload(DEEP), Placement(cluster, workers), 256, model)
+    cost = CostModel.of(strategy).step_cost(task_workload(DEEP), Placement(cluster, workers), 256, model)
     return ends[1] - ends[0], cost.step_time, record
 
 
@@ -323,7 +324,10 @@ def test_tied_llama_with_padding_and_clipping_matches_plain_loop_with_three_opti
 def test_default_gets_faster_with_more_workers_on_a_fast_network():
     workload = get_workload("resnet50")
     cluster = load_cluster("ethernet-100g")
-    times = [parse("gear").cost(workload, Placement(cluster, n), 128, Roofline(0.1)).step_time for n in (1, 2, 4, 8)]
+    times = [
+        CostModel.of(parse("gear")).step_cost(workload, Placement(cluster, n), 128, Roofline(0.1)).step_time
+        for n in (1, 2, 4, 8)
+    ]
     assert all(more < 0.75 * fewer for fewer, more in pairwise(times))
 
 
@@ -332,10 +336,12 @@ def test_default_is_within_five_percent_of_exhaustive_search(cluster):
     workload = get_workload("alexnet")
     arguments = (workload, Placement(load_cluster(cluster), 4), 256, Roofline(0.5))
     best = min(
-        parse(f"gear:split_points={block.modules[0]},speeds=1-{ratio},workers={workers}").cost(*arguments).step_time
+        CostModel.of(parse(f"gear:split_points={block.modules[0]},speeds=1-{ratio},workers={workers}"))
+        .step_cost(*arguments)
+        .step_time
         for block, ratio, workers in product(workload.blocks[1:], (2, 4, 8), ("1-3", "2-2", "3-1"))
     )
-    assert parse("gear").cost(*arguments).step_time <= 1.05 * best
+    assert CostModel.of(parse("gear")).step_cost(*arguments).step_time <= 1.05 * best
 
 
 @pytest.mark.parametrize(("workers", "batch"), [(1, 64), (2, 64), (4, 64), (4, 4)])
@@ -407,8 +413,8 @@ def test_worker_refuses_a_frozen_gear_that_no_trace_has_shown():
 def test_note_says_if_the_batch_limits_the_speeds():
     arguments = (task_workload(MLPTask()), Placement(load_cluster("ethernet-1g"), 2))
     strategy = gt.Gear(split_points=gt.Gear().resolve_options(*arguments, 2).split_points)
-    (unlimited,) = strategy.cost(*arguments, 2).notes
-    (limited,) = strategy.cost(*arguments, 1).notes
+    (unlimited,) = CostModel.of(strategy).step_cost(*arguments, 2).notes
+    (limited,) = CostModel.of(strategy).step_cost(*arguments, 1).notes
     assert limited.startswith(unlimited)
     assert limited != unlimited
 
@@ -450,7 +456,7 @@ def test_invalid_options_raise(text, expected_text):
 )
 def test_incompatible_model_or_worker_count_raises(text, task, workers, expected_text):
     with pytest.raises(StrategyError, match=expected_text):
-        parse(text).cost(task_workload(task), Placement(CLUSTER, workers), BATCH)
+        CostModel.of(parse(text)).step_cost(task_workload(task), Placement(CLUSTER, workers), BATCH)
 
 
 @pytest.mark.parametrize("text", ["gear", "gear:workers=2-1"])

@@ -9,6 +9,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.tasks.digits import Digits
 from geartrain.tuning.conformance.checks import ConformanceSuite
@@ -144,7 +145,9 @@ def test_training_and_replay_send_predicted_bytes(exchange):
     ],
 )
 def test_bytes_on_eight_ranks_follow_formula(model, widths, backbone_parameters, exchange):
-    cost = gt.OneWeirdTrick(exchange=exchange).cost(get_workload(model), Placement(CLUSTER, 8), 8 * 128)
+    cost = CostModel.of(gt.OneWeirdTrick(exchange=exchange)).step_cost(
+        get_workload(model), Placement(CLUSTER, 8), 8 * 128
+    )
     expected = 2 * 4 * 128 * sum(widths) * 7 + 2 * 4 * backbone_parameters * 7 / 8
     assert [traffic.nbytes for traffic in cost.sent] == pytest.approx([expected] * 8, rel=1e-4)
 

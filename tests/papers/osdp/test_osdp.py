@@ -12,6 +12,7 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
@@ -33,7 +34,7 @@ def test_plans_go_from_fsdp_to_ddp_and_get_faster_with_memory():
     limits = np.linspace(peak_bytes("fsdp", *arguments), peak_bytes("ddp", *arguments), 5).astype(int).tolist()
     results = [replace(UNSPLIT, memory_limit=limit).search(*arguments) for limit in limits]
     assert all(result.peak_bytes <= limit for result, limit in zip(results, limits, strict=True))
-    assert results[0].seconds <= gt.FSDP().cost(*arguments).step_time
+    assert results[0].seconds <= CostModel.of(gt.FSDP()).step_cost(*arguments).step_time
     assert results[-1].strategy == gt.Parallel()
     assert (np.diff([result.seconds for result in results[:-1]]) < 0).all()
     # The search stops once the replicated model fits, although sharding a few operators may be as fast.
@@ -48,7 +49,10 @@ def test_search_is_close_to_brute_force_over_the_step_graph():
     limit = (peak_bytes("fsdp", *arguments) + peak_bytes("ddp", *arguments)) // 2
     blocks = ["model.embed_tokens", *(f"model.layers.{index}" for index in range(4)), "lm_head"]
     subsets = ["+".join(filter(None, names)) for names in product(*(("", name) for name in blocks))][1:]
-    costs = [gt.Parallel(dp_shard=4, overrides=f"{subset}:shard=off").cost(*arguments) for subset in subsets]
+    costs = [
+        CostModel.of(gt.Parallel(dp_shard=4, overrides=f"{subset}:shard=off")).step_cost(*arguments)
+        for subset in subsets
+    ]
     best = min(cost.step_time for cost in costs if sum(cost.memory.values()) <= limit)
     assert replace(UNSPLIT, memory_limit=limit).search(*arguments).seconds <= 1.03 * best
 

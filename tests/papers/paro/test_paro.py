@@ -10,6 +10,7 @@ import torch
 
 import geartrain as gt
 from geartrain.papers.paro.method import PaROSharding
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
@@ -63,8 +64,10 @@ def test_combination_trains_like_a_plain_loop(sharding):
     ],
 )
 def test_special_cases_are_known_strategies(sharding, group_size, known):
-    ours = gt.PaRO(sharding=sharding, group_size=group_size, collectives="flat").cost(deep_mlp(), PLACEMENT, 8)
-    theirs = parse(known).cost(deep_mlp(), PLACEMENT, 8)
+    ours = CostModel.of(gt.PaRO(sharding=sharding, group_size=group_size, collectives="flat")).step_cost(
+        deep_mlp(), PLACEMENT, 8
+    )
+    theirs = CostModel.of(parse(known)).step_cost(deep_mlp(), PLACEMENT, 8)
     assert (ours.memory, ours.sent) == (theirs.memory, theirs.sent)
 
 
@@ -138,7 +141,7 @@ def test_overlapped_levels_take_between_their_maximum_and_their_sum(chunks):
 @pytest.mark.extended
 def test_ranking_follows_the_guideline_and_the_simulator():
     def seconds(sharding, count=4, placement=PLACEMENT, frozen=False):
-        return layout(sharding, count).cost(deep_mlp(4, frozen), placement, 16).step_time
+        return CostModel.of(layout(sharding, count)).step_cost(deep_mlp(4, frozen), placement, 16).step_time
 
     assert seconds("IIG") < seconds("IGG") < seconds("GGG") and seconds("NIG") < seconds("NGG")
     uniform = nodes_of(2, within=1e6)
@@ -155,7 +158,7 @@ def test_ranking_follows_the_guideline_and_the_simulator():
 
 def test_search_equals_brute_force():
     arguments = deep_mlp(4), PLACEMENT, 16
-    costs = [layout(name, count).cost(*arguments) for name in SHARDINGS for count in (1, 2, 4)]
+    costs = [CostModel.of(layout(name, count)).step_cost(*arguments) for name in SHARDINGS for count in (1, 2, 4)]
     for limit in sorted(sum(cost.memory.values()) for cost in costs)[::8]:
         best = min(cost.step_time for cost in costs if sum(cost.memory.values()) <= limit)
         assert gt.PaRO(memory_limit=limit).search(*arguments).seconds == pytest.approx(best)

@@ -11,6 +11,7 @@ from torch import nn
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -113,7 +114,7 @@ def communication_time(text, workers, numel):
 def cost(text, workers, task, batch):
     strategy = parse(text)
     place = Placement(CLUSTER, workers, strategy.roles(workers).services)
-    return strategy.cost(task_workload(task), place, batch)
+    return CostModel.of(strategy).step_cost(task_workload(task), place, batch)
 
 
 def messages(record, rank):
@@ -307,8 +308,8 @@ def test_overlap_preserves_total_communication_time():
     batch = 4 * 16_384
     workload = task_workload(task)
     place = Placement(CLUSTER, workers)
-    whole = DDP(overlap=False, bucket_size=270_000, exchange="ring").cost(workload, place, batch)
-    hidden = DDP(overlap=True, bucket_size=270_000, exchange="ring").cost(workload, place, batch)
+    whole = CostModel.of(DDP(overlap=False, bucket_size=270_000, exchange="ring")).step_cost(workload, place, batch)
+    hidden = CostModel.of(DDP(overlap=True, bucket_size=270_000, exchange="ring")).step_cost(workload, place, batch)
     assert max(whole.compute, whole.exposed_communication) <= hidden.step_time <= whole.step_time
     total = hidden.exposed_communication + hidden.hidden_communication
     assert total == pytest.approx(whole.exposed_communication)

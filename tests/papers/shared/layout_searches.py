@@ -3,6 +3,7 @@
 from functools import cache
 
 from geartrain.simulator.cluster import Cluster, Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
@@ -52,4 +53,4 @@ def linked_by(bandwidth):
 
 
 def peak_bytes(strategy, *arguments):
-    return total_bytes(parse(str(strategy)).cost(*arguments).memory)
+    return total_bytes(CostModel.of(parse(str(strategy))).step_cost(*arguments).memory)

@@ -11,6 +11,7 @@ import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
 from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
@@ -110,7 +111,7 @@ def test_searches_avoid_microbatch_counts_that_pytorch_rejects():
     arguments = workload, nodes_of(2, workers=2), 5
     recipe.check(gt.DTFM(pp=2).resolve_options(*arguments), 2)
     with pytest.raises(StrategyError, match="give num_microbatches=6"):
-        gt.Parallel(pp=2, schedule="zero_bubble", num_microbatches=5).cost(*arguments)
+        CostModel.of(gt.Parallel(pp=2, schedule="zero_bubble", num_microbatches=5)).step_cost(*arguments)
 
 
 @pytest.mark.extended
@@ -179,4 +180,4 @@ def test_explicit_memory_limit_replaces_the_rule_of_predictions():
 )
 def test_invalid_options_are_explained(text, message):
     with pytest.raises(StrategyError, match=message):
-        parse(text).cost(small_llama()[1], nodes_of(2), 8)
+        CostModel.of(parse(text)).step_cost(small_llama()[1], nodes_of(2), 8)

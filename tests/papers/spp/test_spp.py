@@ -29,6 +29,7 @@ from geartrain.simulator.cluster import Placement
 from geartrain.simulator.cluster.files import load_cluster, parse_cluster
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -440,7 +441,7 @@ def test_cost_model_matches_simulation(text, workers, site_names):
 
 
 def predicted_time(strategy, placement):
-    return strategy.cost(traced(), placement, 128).step_time
+    return CostModel.of(strategy).step_cost(traced(), placement, 128).step_time
 
 
 def simulated_time(strategy, placement):
@@ -470,7 +471,7 @@ def test_searched_number_of_microbatches_is_the_fastest():
     arguments = (get_workload("resnet18"), Placement(CLUSTER, 2), 128)
     planned = parse("spp:pp=2").resolve_options(*arguments)
     seconds = {
-        count: SPP(plan=planned.plan, num_microbatches=count).cost(*arguments).step_time
+        count: CostModel.of(SPP(plan=planned.plan, num_microbatches=count)).step_cost(*arguments).step_time
         for count in (1, 2, 4, 8, 16, 32)
     }
     assert 1 < planned.num_microbatches == min(seconds, key=seconds.get)
@@ -493,7 +494,11 @@ def test_slowest_replica_determines_stage_time():
 
 
 def test_memory_holds_only_the_stage():
-    memory = parse("spp:plan=2@0/4@1").cost(task_workload(DeepMLPTask()), Placement(CLUSTER, 2), 16).memory
+    memory = (
+        CostModel.of(parse("spp:plan=2@0/4@1"))
+        .step_cost(task_workload(DeepMLPTask()), Placement(CLUSTER, 2), 16)
+        .memory
+    )
     stage = 8 * (4 * 30 - 18)  # parameters of the second stage, in float64
     assert memory["parameters"] == stage
     assert (memory["gradients"], memory["optimizer"]) == (stage, 2 * stage)
@@ -630,7 +635,9 @@ def test_two_stage_plan_for_resnet50_is_the_fastest_of_all_split_points():
     planned = parse("spp:pp=2").resolve_options(*arguments)
     num_blocks = parse_stage_plan(planned.plan).num_blocks
     splits = [parse(f"spp:plan={cut}@0/{num_blocks - cut}@1") for cut in range(1, num_blocks)]
-    assert planned.cost(*arguments).step_time <= 1.02 * min(split.cost(*arguments).step_time for split in splits)
+    assert CostModel.of(planned).step_cost(*arguments).step_time <= 1.02 * min(
+        CostModel.of(split).step_cost(*arguments).step_time for split in splits
+    )
 
 
 def test_leading_flatten_is_never_planned_as_a_stage():

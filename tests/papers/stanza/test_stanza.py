@@ -10,6 +10,7 @@ from geartrain.papers.shared.setups import changed_cluster
 from geartrain.planning.search_space import initial_search_strategies
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -53,7 +54,7 @@ def test_simulated_bytes_match_formulas(name, local_batch, features, conv_parame
     ring = 4 * conv_parameters * 2 * 6 / 7
     sent = sent_per_step(record, 2)
     assert [rank.nbytes for rank in sent] == pytest.approx([activations + ring] * 7 + [7 * activations], abs=200)
-    cost = strategy.cost(workload, Placement(CLUSTER, 8), batch, COMPUTE)
+    cost = CostModel.of(strategy).step_cost(workload, Placement(CLUSTER, 8), batch, COMPUTE)
     assert list(cost.sent) == sent
     first, second = record.logs[0].steps
     assert second.end - first.end == pytest.approx(cost.step_time, rel=0.05)
@@ -62,7 +63,7 @@ def test_simulated_bytes_match_formulas(name, local_batch, features, conv_parame
 def alexnet_cost(text, bandwidth, workers=8):
     cluster = changed_cluster("ethernet-10g", topology={"link": {"bandwidth": bandwidth, "latency": "0 us"}})
     placement = Placement(cluster, workers, parse(text).roles(workers).services)
-    return parse(text).cost(get_workload("alexnet"), placement, 128 * workers, COMPUTE)
+    return CostModel.of(parse(text)).step_cost(get_workload("alexnet"), placement, 128 * workers, COMPUTE)
 
 
 @pytest.mark.parametrize(("bandwidth", "pays"), [("1 Gbit/s", True), ("100000 GB/s", False)])

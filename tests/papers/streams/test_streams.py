@@ -14,6 +14,7 @@ from geartrain.papers.streams.task import KrasulinaPCATask
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -39,15 +40,15 @@ def test_cost_model_finds_smallest_lossless_batch():
     workload = get_workload("resnet50")
     free = parse("streams")
     rate = (
-        0.5 * 64 / free.cost(workload, placement, 64).step_time
-        + 0.5 * 4096 / free.cost(workload, placement, 4096).step_time
+        0.5 * 64 / CostModel.of(free).step_cost(workload, placement, 64).step_time
+        + 0.5 * 4096 / CostModel.of(free).step_cost(workload, placement, 4096).step_time
     )
     strategy = parse(f"streams:arrival_rate={rate!r}")
     min_batch = strategy.min_batch_without_dropped_samples(workload, placement)
     assert 64 < min_batch < 4096
-    assert "%" not in strategy.cost(workload, placement, min_batch).notes[-1]
-    assert strategy.cost(workload, placement, min_batch).step_time == pytest.approx(min_batch / rate)
-    short = strategy.cost(workload, placement, min_batch - 1)
+    assert "%" not in CostModel.of(strategy).step_cost(workload, placement, min_batch).notes[-1]
+    assert CostModel.of(strategy).step_cost(workload, placement, min_batch).step_time == pytest.approx(min_batch / rate)
+    short = CostModel.of(strategy).step_cost(workload, placement, min_batch - 1)
     assert f" {min_batch:,} " in short.notes[-1]
     assert rate * short.step_time > min_batch - 1
 
@@ -141,8 +142,10 @@ def test_result_is_the_mean_of_the_iterates_of_a_plain_loop(rounds):
 @pytest.mark.parametrize("rounds", [0, 1])
 def test_mean_of_the_iterates_costs_time_and_a_copy_of_the_model(rounds):
     workload = get_workload("resnet50")
-    last = parse(f"streams:rounds={rounds}").cost(workload, Placement(CLUSTER, 4), 64)
-    mean = parse(f"streams:rounds={rounds},average_iterates=true").cost(workload, Placement(CLUSTER, 4), 64)
+    last = CostModel.of(parse(f"streams:rounds={rounds}")).step_cost(workload, Placement(CLUSTER, 4), 64)
+    mean = CostModel.of(parse(f"streams:rounds={rounds},average_iterates=true")).step_cost(
+        workload, Placement(CLUSTER, 4), 64
+    )
     assert sum(mean.memory.values()) - sum(last.memory.values()) == 4 * 25_557_032
     assert mean.compute > last.compute
     assert mean.sent == last.sent

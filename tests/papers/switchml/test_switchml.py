@@ -19,6 +19,7 @@ from geartrain.papers.switchml.protocol.sliding_window import num_header_only_pa
 from geartrain.simulator.cluster import LinkSpec, Star
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -172,7 +173,7 @@ def test_payload_defaults_to_cluster_mtu():
 def test_cost_notes_report_payload_and_mtu(text, payload):
     place = Placement(cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="1 us", mtu="1500 B"))), 2, SWITCH)
     workload = task_workload(IntegerGradTask())
-    notes = parse(text).resolve_options(workload, place, 2).cost(workload, place, 2).notes
+    notes = CostModel.of(parse(text).resolve_options(workload, place, 2)).step_cost(workload, place, 2).notes
     numbers_by_note = [re.findall(r"\d+", note) for note in notes]
     assert [str(payload), "1500"] in numbers_by_note
 
@@ -182,7 +183,7 @@ def test_invalid_options_and_clusters_raise():
         with pytest.raises(StrategyError):
             parse(f"switchml:{bad}")
     with pytest.raises(StrategyError, match="service"):
-        SwitchML().cost(task_workload(CurveFitTask()), Placement(CLUSTER, 2), 2)
+        CostModel.of(SwitchML()).step_cost(task_workload(CurveFitTask()), Placement(CLUSTER, 2), 2)
     with pytest.raises(PlacementError, match="switch"):
         Placement(load_cluster("examples/clusters/two-sites.toml"), 2, SwitchML().roles(2).services)
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster import Placement, typical_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.graph.builder import build_step_graph
 from geartrain.simulator.graph.framework_overhead import with_framework_timing
 from geartrain.simulator.graph.framework_profiles import load_framework
@@ -84,10 +85,10 @@ def check_random_layout(data):
     try:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(PartitionedModel, "folded", property(lambda self: self))
-            expected = asdict(Parallel(**options).cost(workload(model), where, batch, compute))
+            expected = asdict(CostModel.of(Parallel(**options)).step_cost(workload(model), where, batch, compute))
     except StrategyError:
         assume(False)
-    actual = asdict(Parallel(**options).cost(workload(model), where, batch, compute))
+    actual = asdict(CostModel.of(Parallel(**options)).step_cost(workload(model), where, batch, compute))
     for name in TIMES:
         assert actual.pop(name) == pytest.approx(expected.pop(name), rel=1e-10, abs=1e-10), name
     for sent, expected_sent in zip(actual.pop("sent"), expected.pop("sent"), strict=True):

@@ -11,6 +11,7 @@ import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.predict.what_if import get_cluster_value, with_cluster_value
 from geartrain.simulator.cluster import typical_cluster
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.graph.framework_profiles import list_frameworks
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.analytical import predict
@@ -95,7 +96,10 @@ def strategies_with_formulas():
     """Return the built-in strategies that have an analytical model, and do not search for their configuration."""
     names = []
     for name, entry in general_strategies().items():
-        if not issubclass(entry.kind, LayoutSearch) and entry.kind.cost is not gt.Strategy.cost:
+        if (
+            not issubclass(entry.kind, LayoutSearch)
+            and type(CostModel.of(entry.kind())).step_cost is not CostModel.step_cost
+        ):
             names.append(name)
     # Otherwise the hardware would decide how many samples a step has.
     names[names.index("abs_sgd")] = "abs_sgd:min_microbatches=2,max_microbatches=2"

@@ -7,6 +7,8 @@ import pytest
 
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.simulated_cost import (
     NON_PERIODIC_TRAFFIC_WARNING,
@@ -100,7 +102,9 @@ def test_simulated_overlap_is_not_slowed_down_twice():
     spec = make_spec("ddp:bucket_size=4MiB", 2, cluster=gpu_cluster())
 
     class Unmodeled(type(spec.strategy)):
-        has_analytical_model = False
+        pass
+
+    describes(Unmodeled)(CostModel)
 
     spec = replace(spec, strategy=Unmodeled(bucket_size=spec.strategy.bucket_size))
     cost = simulate_step_cost(spec.strategy, spec.workload, spec.placement(), spec.batch, spec.framework_compute_model)

@@ -4,6 +4,8 @@ from dataclasses import dataclass, replace
 
 from geartrain.planning.predict.predict import PredictOptions
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.models.workload_options import parse_workload_spec, resolve_workload_options
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
@@ -104,7 +106,9 @@ def fixed_cost(**fields):
     class FixedCost(Strategy):
         name = "fixed_cost"
 
-        def cost(self, workload, placement, batch, compute_model=None):
+    @describes(FixedCost)
+    class FixedCostModel(CostModel):
+        def step_cost(self, workload, placement, batch, compute_model=None):
             return Cost(**{"sent": (Traffic(),) * placement.num_ranks, **fields})
 
     return FixedCost()

@@ -14,6 +14,7 @@ from geartrain.common.torch_compat import post_accumulate_grad_hooks
 from geartrain.simulator.cluster import load_cluster, parse_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only import task as timing_only
@@ -216,7 +217,7 @@ def test_256_ranks_match_analytical_model():
     strategy = parse("ddp")
     record = train("ddp", place.cluster, 256, recorded=True, workload=workload, steps=2, batch=256 * 32)
     step = record.logs[0].steps[-1]
-    cost = strategy.cost(workload, place, 256 * 32, Roofline())
+    cost = CostModel.of(strategy).step_cost(workload, place, 256 * 32, Roofline())
     assert step.end - step.begin == pytest.approx(cost.step_time, rel=0.01)
     assert sum(op.nbytes for op in record.logs[7].ops) == 2 * cost.sent[7].nbytes
 

@@ -9,6 +9,7 @@ import geartrain as gt
 from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.exchange.reducer import create_reducer
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedContext
 from geartrain.strategies import parse
@@ -83,7 +84,7 @@ def test_residuals_of_bfloat16_values_are_float32():
 def test_all_to_all_traffic_does_not_grow_with_the_workers():
     workload = task_workload(Digits())
     for workers in (2, 4, 16):
-        sent = parse("ddp:codec=int8").cost(workload, Placement(CLUSTER, workers), 64).sent[0].nbytes
+        sent = CostModel.of(parse("ddp:codec=int8")).step_cost(workload, Placement(CLUSTER, workers), 64).sent[0].nbytes
         assert sent == pytest.approx(2 * (workers - 1) / workers * workload.num_parameters, rel=0.1)
 
 

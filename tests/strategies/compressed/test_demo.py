@@ -8,6 +8,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.comm.codecs.dct import DCTTopK
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.tasks.digits import Digits
 from tests.conformance.tasks import CurveFitTask
 from tests.strategies.round_timing import BATCH, cluster, round_time, workload
@@ -61,5 +62,5 @@ def test_learning_rate_of_sgd_is_warned_about():
 
 def test_cost_agrees_with_simulation():
     network = cluster(2)
-    cost = gt.DeMo().cost(workload(8), Placement(network, 4), BATCH)
+    cost = CostModel.of(gt.DeMo()).step_cost(workload(8), Placement(network, 4), BATCH)
     assert cost.step_time == pytest.approx(round_time("demo", network, tensors=8), rel=0.01)

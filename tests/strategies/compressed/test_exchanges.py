@@ -5,6 +5,7 @@ import pytest
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import CollectivesConfig
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -19,7 +20,9 @@ def simulated_and_predicted(settings, cluster, workers):
     batch = 16_384 * workers
     training = Trainer(strategy=strategy, task=task, steps=2, batch=batch)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, cluster, workers=workers, meta=True)
-    return step_time(record), strategy.cost(task_workload(task), Placement(cluster, workers), batch).step_time
+    return step_time(record), CostModel.of(strategy).step_cost(
+        task_workload(task), Placement(cluster, workers), batch
+    ).step_time
 
 
 @pytest.mark.extended

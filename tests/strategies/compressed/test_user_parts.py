@@ -11,6 +11,7 @@ from geartrain.cli.argument_checks import check_arguments
 from geartrain.comm.exchange.parts import CODECS
 from geartrain.common.errors import ConfigurationError
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
 from geartrain.strategies.registry import parse_list
@@ -74,7 +75,9 @@ def test_check_finds_mistake(name, word):
 
 def test_codec_that_reads_values_has_no_prediction():
     with pytest.raises(gt.StrategyError, match="meta"):
-        gt.DDP(codec=user_parts.SendsNonzeros).cost(task_workload(CurveFitTask()), Placement(CLUSTER, 2), 8)
+        CostModel.of(gt.DDP(codec=user_parts.SendsNonzeros)).step_cost(
+            task_workload(CurveFitTask()), Placement(CLUSTER, 2), 8
+        )
 
 
 @pytest.mark.extended

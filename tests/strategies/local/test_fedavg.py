@@ -7,6 +7,7 @@ import geartrain as gt
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.harness import CLUSTER, StepRunner, run
@@ -107,7 +108,7 @@ def test_bytes_of_a_round(options, upload, download):
 def test_the_cost_is_the_simulated_time(text):
     strategy = parse(text)
     place = cluster(3.0)
-    cost = strategy.cost(workload(), Placement(place, 4, strategy.roles(4).services), BATCH)
+    cost = CostModel.of(strategy).step_cost(workload(), Placement(place, 4, strategy.roles(4).services), BATCH)
     assert cost.step_time * strategy.steps_per_period == pytest.approx(round_time(text, place), rel=0.01)
 
 
@@ -115,7 +116,7 @@ def test_the_link_of_the_server_sets_the_time():
     strategy = parse("fedavg:period=1")
     placement = Placement(cluster(3.0), 4, strategy.roles(4).services)
     one_way = placement.route(0, 4).delay + 4 * (workload().gradient_bytes + 8) / placement.bandwidth(0, 4)
-    cost = strategy.cost(workload(), placement, BATCH)
+    cost = CostModel.of(strategy).step_cost(workload(), placement, BATCH)
     assert cost.exposed_communication == pytest.approx(2 * one_way, rel=0.02)
     assert cost.services[0]["uploads"] >= 4 * workload().gradient_bytes
 

@@ -13,6 +13,7 @@ import geartrain
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
@@ -101,7 +102,7 @@ def test_round_time_is_compute_plus_all_reduce(text):
     strategy = parse(text)
     expected = (strategy.steps_per_period + 1.5) * local_step_time(network)
     assert round_time(text, network) == pytest.approx(expected, rel=1e-3)
-    cost = strategy.cost(workload(), Placement(network, 4), BATCH)
+    cost = CostModel.of(strategy).step_cost(workload(), Placement(network, 4), BATCH)
     assert strategy.steps_per_period * cost.step_time == pytest.approx(round_time(text, network), rel=1e-6)
 
 

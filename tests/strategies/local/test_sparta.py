@@ -5,6 +5,7 @@ import torch
 
 import geartrain as gt
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
 from geartrain.strategies.local.sparta import draw_positions
 from tests.strategies.round_timing import BATCH, cluster, round_time, workload
@@ -21,7 +22,7 @@ def test_positions_are_distinct_and_equally_likely(numel, count):
 
 def test_cost_agrees_with_simulation():
     network = cluster(20)
-    cost = parse("sparta:density=0.05").cost(workload(8), Placement(network, 4), BATCH)
+    cost = CostModel.of(parse("sparta:density=0.05")).step_cost(workload(8), Placement(network, 4), BATCH)
     assert cost.exposed_communication == pytest.approx(cost.compute, rel=0.02)
     assert cost.step_time == pytest.approx(round_time("sparta:density=0.05", network, tensors=8), rel=0.01)
 

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
 from geartrain.strategies.local.fragment import assign_fragments
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
@@ -26,5 +27,5 @@ def test_delay_hides_each_all_reduce(delay, exposed_steps):
     network = cluster(6)
     seconds = round_time(text, network, tensors=8)
     assert seconds == pytest.approx((12 + exposed_steps) * local_step_time(network), rel=0.01)
-    cost = parse(text).cost(workload(8), Placement(network, 4), BATCH)
+    cost = CostModel.of(parse(text)).step_cost(workload(8), Placement(network, 4), BATCH)
     assert 12 * cost.step_time == pytest.approx(seconds, rel=1e-3)

@@ -8,6 +8,7 @@ import torch
 from geartrain.common.errors import StrategyError
 from geartrain.run.run import Run
 from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.model_preset import classification_loss
 from geartrain.simulator.models.tracing.traceable_model import Model, adamw
@@ -72,7 +73,7 @@ def test_model_state_memory_is_sharded():
     """Each worker holds a quarter of the model state, plus activations and a few unsharded blocks."""
     workload = task_workload(get_task("characters"))
     alone, sharded = (
-        parse(text).cost(workload, Placement(CLUSTER, workers), 4 * workers).memory
+        CostModel.of(parse(text)).step_cost(workload, Placement(CLUSTER, workers), 4 * workers).memory
         for text, workers in (("single", 1), ("fsdp", 4))
     )
     for kind in ("parameters", "optimizer"):
@@ -99,7 +100,8 @@ def test_backend_staging_copy_adds_one_block_of_memory():
     gloo = load_cluster("local")
     others = gloo.model_copy(update={"collectives": gloo.collectives.model_copy(update={"staging_copy": None})})
     with_copy, without = (
-        total_bytes(parse("fsdp").cost(workload, Placement(cluster, 2), 64).memory) for cluster in (gloo, others)
+        total_bytes(CostModel.of(parse("fsdp")).step_cost(workload, Placement(cluster, 2), 64).memory)
+        for cluster in (gloo, others)
     )
     assert with_copy == pytest.approx(1.446e6, rel=0.1)
     assert with_copy - without >= 4 * (512 * 64 + 64)  # in-flight gradients of the largest block

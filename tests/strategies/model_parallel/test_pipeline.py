@@ -6,6 +6,7 @@ import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.run.run import Run
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -13,6 +14,7 @@ from geartrain.strategies.model_parallel.layout.pipeline_actions import actions_
 from geartrain.training.trace.step_times import mean_step_statistics
 from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
+from geartrain.tuning.conformance.claims import Claims
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, StepRunner, run, train
 from tests.strategies.model_parallel.pipelines import (
@@ -97,7 +99,10 @@ def test_meta_run_matches_pytorch_schedule_time_and_traffic(schedule):
 def test_zero_bubble_has_smaller_bubble_than_1f1b():
     """Weight gradients, half of backward, fill the time in which a stage would wait."""
     workload, place = task_workload(DeepMLPTask(depth=8, width=512)), Placement(CLUSTER, 4)
-    plain, filled = (parse(f"pipeline:schedule={name}").cost(workload, place, 8192) for name in ("1f1b", "zero_bubble"))
+    plain, filled = (
+        CostModel.of(parse(f"pipeline:schedule={name}")).step_cost(workload, place, 8192)
+        for name in ("1f1b", "zero_bubble")
+    )
     assert filled.bubble < 0.8 * plain.bubble
     assert filled.compute == pytest.approx(plain.compute, rel=0.01)
     assert [action.kind for action in actions_by_stage("zero_bubble", 3, 3, 3)[2]] == [
@@ -116,11 +121,11 @@ def test_zero_bubble_has_smaller_bubble_than_1f1b():
 def test_stage_memory_covers_only_its_blocks():
     workload = task_workload(DeepMLPTask(depth=8, width=64))
     whole, staged = (
-        parse(text).cost(workload, Placement(CLUSTER, workers), 64).memory
+        CostModel.of(parse(text)).step_cost(workload, Placement(CLUSTER, workers), 64).memory
         for text, workers in (("single", 1), ("pipeline:schedule=gpipe", 4))
     )
     assert staged["parameters"] == pytest.approx(whole["parameters"] / 4, rel=0.35)
-    early = parse("pipeline").cost(workload, Placement(CLUSTER, 4), 64).memory
+    early = CostModel.of(parse("pipeline")).step_cost(workload, Placement(CLUSTER, 4), 64).memory
     assert early["activations"] < staged["activations"]  # fewer micro-batches are in flight
 
 
@@ -157,4 +162,4 @@ def test_invalid_layout_raises():
 
 @pytest.mark.parametrize(("replicate", "matches"), [(gt.DiLoCo(), False), (gt.LocalSGD(), True)])
 def test_layout_matches_single_process_only_if_its_replicate_strategy_does(replicate, matches):
-    assert gt.Parallel(dp_replicate=2, replicate=replicate).matches_single_process == matches
+    assert Claims.of(gt.Parallel(dp_replicate=2, replicate=replicate)).matches_single_process == matches

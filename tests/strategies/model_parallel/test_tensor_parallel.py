@@ -22,6 +22,7 @@ from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism
 from geartrain.training.layout import BlockPlan, ParallelLayout
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
+from geartrain.tuning.conformance.claims import Claims
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import InfiniteLossTask
@@ -140,7 +141,7 @@ def test_conformance_checks_pass():
     )
     for check in (suite.check_matches_single_process, suite.check_predicted_traffic, suite.check_resume):
         assert_passed(check(strategy))
-    for equivalence in strategy.equivalences():
+    for equivalence in Claims.of(strategy).equivalences():
         if equivalence.num_workers is None:
             assert_passed(suite.check_declared_equivalence(equivalence))
 

@@ -14,6 +14,7 @@ from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
@@ -329,7 +330,9 @@ def test_cost_model_matches_simulation(text, workload, workers, bound):
     cluster = load_cluster("ethernet-10g")
     strategy = parse(text)
     batch = 32 * workers
-    form = strategy.cost(get_workload(workload), Placement(cluster, workers, strategy.roles(workers).services), batch)
+    form = CostModel.of(strategy).step_cost(
+        get_workload(workload), Placement(cluster, workers, strategy.roles(workers).services), batch
+    )
     record = run(text, task, workers, 8, batch=batch, cluster=cluster, compute=DEFAULT_COMPUTE, meta=True)
     found = [
         step.times.time for rank in compute_run_time_breakdown(record).ranks[:workers] for step in rank.steps[2:-1]
@@ -342,7 +345,7 @@ def test_cost_model_matches_simulation(text, workload, workers, bound):
 def test_a_step_sends_eight_bytes_for_each_parameter():
     workload = get_workload("resnet50")
     strategy = parse("async_sgd")
-    sent = strategy.cost(workload, Placement(CLUSTER, 4, strategy.roles(4).services), 64).sent
+    sent = CostModel.of(strategy).step_cost(workload, Placement(CLUSTER, 4, strategy.roles(4).services), 64).sent
     assert [(one.nbytes, one.messages) for one in sent[:4]] == [(4 * workload.num_parameters, 1)] * 4
     assert (sent[4].nbytes, sent[4].messages) == (16 * workload.num_parameters, 4)
 

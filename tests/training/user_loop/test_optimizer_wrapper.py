@@ -52,9 +52,6 @@ class SkippingStrategy(Strategy):
     def bind(self, ctx, task):
         raise NotImplementedError
 
-    def cost(self, workload, placement, batch):
-        raise NotImplementedError
-
     def attach(self, ctx, loop):
         return SkippingHooks()
 

@@ -13,6 +13,8 @@ from geartrain.run.run import expand_run_grid
 from geartrain.runtime.base import Engine
 from geartrain.simulator.cluster import ServicePlacement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.training.core.strategy import Paper, Roles, Strategy
@@ -45,8 +47,13 @@ class FakeTimedStrategy(Strategy):
     def bind(self, ctx, task):
         raise AssertionError("nothing runs here")
 
-    def cost(self, workload, placement, batch, compute_model=DEFAULT_COMPUTE):
-        return Cost(compute=self.time, sent=(Traffic(nbytes=self.nbytes, messages=2),) * placement.num_ranks)
+
+@describes(FakeTimedStrategy)
+class FakeTimedCostModel(CostModel):
+    def step_cost(self, workload, placement, batch, compute_model=DEFAULT_COMPUTE):
+        return Cost(
+            compute=self.strategy.time, sent=(Traffic(nbytes=self.strategy.nbytes, messages=2),) * placement.num_ranks
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,8 @@ import pytest
 from geartrain.common.errors import ConfigurationError, DeadlockError, NonFiniteLossError, PlacementError, TaskError
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.training.results.loader import read_run
 from geartrain.tuning.compare.runner import describe_outcome, run_grid
 from tests.tuning.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
@@ -185,7 +187,11 @@ def test_analytical_time_uses_run_compute_without_roofline():
 
 def test_analytical_model_error_fails_only_its_cell():
     class Opaque(FakeTimedStrategy):
-        def cost(self, workload, placement, batch, compute_model=DEFAULT_COMPUTE):
+        pass
+
+    @describes(Opaque)
+    class OpaqueCostModel(CostModel):
+        def step_cost(self, workload, placement, batch, compute_model=DEFAULT_COMPUTE):
             raise ConfigurationError("no analytical model for this")
 
     comparison = run_grid(grid(strategies=(Opaque(), FakeTimedStrategy(time=2.0))), RecordingProgress())

@@ -41,7 +41,11 @@ task = gt.Task(
 @dataclass(frozen=True, kw_only=True)
 class Mine(gt.LocalSGD):
     name = "mine"
-    search_space = {"period": (2, 3)}
+
+
+@gt.describes(Mine)
+class MineSearchSpace(gt.SearchSpace):
+    options = {"period": (2, 3)}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,16 +13,20 @@ from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.exchange.transfers import start_all_reduce
 from geartrain.papers.comm_survey.bytescheduler.cost import partition_numels, priority_schedule_cost
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.optimizer_step import blocked_overlap_warnings
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements
+from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, Task, TrainingLoop
+from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.tuning.search_space import SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +67,6 @@ class ByteScheduler(CheckpointingStrategy):
     needs_dense_gradients = True
     requirements = Requirements(attachable=True, whole_model=True)
     on_resize = "equal"
-    search_space = {"partition_size": (4_000_000, 16_000_000, 64_000_000)}
 
     partition_size: Size = 4_000_000
     credit: Count = 4
@@ -82,16 +85,38 @@ class ByteScheduler(CheckpointingStrategy):
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         return blocked_overlap_warnings(task, "the all-reduces do not overlap with forward")
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (Equivalence(ByteScheduler(), "close", DDP()),)
 
-    def cost(
+@describes(ByteScheduler)
+class ByteSchedulerCostModel(CostModel):
+    """The cost of a step of `bytescheduler`."""
+
+    strategy: ByteScheduler
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        workload = checkpointed_workload(workload, self.activation_checkpoint)
+        strategy = self.strategy
+        workload = checkpointed_workload(workload, strategy.activation_checkpoint)
         if placement.num_workers == 1:
-            return Single().cost(workload, placement, batch, compute_model)
-        return priority_schedule_cost(workload, placement, batch, compute_model, self.partition_size, self.credit)
+            return CostModel.of(Single()).step_cost(workload, placement, batch, compute_model)
+        return priority_schedule_cost(
+            workload, placement, batch, compute_model, strategy.partition_size, strategy.credit
+        )
+
+
+@describes(ByteScheduler)
+class ByteSchedulerSearchSpace(SearchSpace):
+    """What the searches try for `bytescheduler`."""
+
+    options = {"partition_size": (4_000_000, 16_000_000, 64_000_000)}
+
+
+@describes(ByteScheduler)
+class ByteSchedulerClaims(Claims):
+    """The results that `bytescheduler` must reproduce."""
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (Equivalence(ByteScheduler(), "close", DDP()),)
 
 
 class PriorityReducer(DeferredUpdateReducer):

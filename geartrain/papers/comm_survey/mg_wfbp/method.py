@@ -17,13 +17,15 @@ from geartrain.simulator.compute.models import ComputeTimeFn
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import BucketCost, Shapes
 from geartrain.simulator.costs.gradient_exchange import step_cost_for_bucket_assignment
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
-from geartrain.training.core.strategy import Equivalence, Paper, Requirements
+from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.strategy_api import (
     BucketExchange,
     Context,
@@ -32,6 +34,7 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     bucketed_hooks,
 )
+from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 NUM_PROFILED_STEPS = 2
 """Number of initial training steps that are timed to decide which gradients share an all-reduce."""
@@ -94,13 +97,17 @@ class MGWFBP(CheckpointingStrategy):
             return bucketed_hooks(ctx, loop, lambda layouts: BucketExchange(), bucket_size=None, overlap=False)
         return MGWFBPHooks(ctx, loop)
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (Equivalence(MGWFBP(), "equals", DDP()),)
 
-    def cost(
+@describes(MGWFBP)
+class MGWFBPCostModel(CostModel):
+    """The cost of a step of `mg_wfbp`."""
+
+    strategy: MGWFBP
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        workload = checkpointed_workload(workload, self.activation_checkpoint)
+        workload = checkpointed_workload(workload, self.strategy.activation_checkpoint)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         if placement.num_workers == 1:
             memory = cost_terms.worker_memory(workload, compute.max_local_batch_size, gradients="moved")
@@ -127,6 +134,14 @@ class MGWFBP(CheckpointingStrategy):
             workload, placement, compute, compute_model, groups, overlap=True, bucket_cost=bucket_cost
         )
         return replace(cost, memory=_peak_memory(workload, compute.max_local_batch_size))
+
+
+@describes(MGWFBP)
+class MGWFBPClaims(Claims):
+    """The results that `mg_wfbp` must reproduce."""
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (Equivalence(MGWFBP(), "equals", DDP()),)
 
 
 class MGWFBPHooks(StepHooks):

@@ -24,14 +24,16 @@ from geartrain.papers.gear_training.method import Gear
 from geartrain.papers.gear_training.task import ITEM_ENCODER_TASKS, ItemEncoderTask
 from geartrain.papers.gear_training.workload import ItemWorkload
 from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
+from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.batch_split import shard_range
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Equivalence, Requirements, Roles, Strategy
+from geartrain.training.core.strategy import Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.side_effects import override_attributes
@@ -40,6 +42,8 @@ from geartrain.training.task.dry_run import is_batch_norm
 from geartrain.training.task.evaluation import isolated_evaluation
 from geartrain.training.task.loss import BatchLoss
 from geartrain.training.task.rng import fork_rng
+from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.tuning.search_space import SearchSpace
 
 _WORKERS_PER_HEAD_WORKER = 4
 
@@ -94,11 +98,9 @@ class CachedGear(Strategy):
     effect = "asynchronous"
     task_kind = ITEM_ENCODER_TASKS
     requirements = Requirements(data_dependent=True)
-    matches_single_process = False
     needs_dense_gradients = True
     optimizer_split_granularity = "tensor"
     attach_unsupported_reason = "each worker trains only the encoder or the head, but a training loop trains both"
-    search_space = {"ttl": (10, 50, 200), "accumulate": (2, 8, 32)}
 
     ttl: Count = 50
     accumulate: Count | None = 8
@@ -113,7 +115,8 @@ class CachedGear(Strategy):
     def freezes_weights(self) -> bool:
         return self.accumulate is None
 
-    def _count_head_workers(self, num_workers: int) -> int:
+    def count_head_workers(self, num_workers: int) -> int:
+        """Return how many of the workers train the head."""
         if self.encoder_workers is None:
             return max(1, num_workers // _WORKERS_PER_HEAD_WORKER)
         if self.encoder_workers >= num_workers:
@@ -124,11 +127,11 @@ class CachedGear(Strategy):
         return num_workers - self.encoder_workers
 
     def roles(self, num_workers: int) -> Roles:
-        self._count_head_workers(num_workers)  # raises if the options do not fit the number of workers
+        self.count_head_workers(num_workers)  # raises if the options do not fit the number of workers
         return Roles()
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        num_head_workers = self._count_head_workers(num_workers)
+        num_head_workers = self.count_head_workers(num_workers)
         return rank % num_head_workers, num_head_workers
 
     def check_task(self, task: Task, num_workers: int) -> None:
@@ -146,25 +149,29 @@ class CachedGear(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return CachedGearWorker(
-            ctx, task, ItemCache(self.ttl, self.accumulate), self._count_head_workers(ctx.num_workers)
+            ctx, task, ItemCache(self.ttl, self.accumulate), self.count_head_workers(ctx.num_workers)
         )
 
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        uncached = replace(self, ttl=1, accumulate=1)
-        return (Equivalence(uncached, "close", DDP(), tolerance=1e-5),)
 
-    def cost(
+@describes(CachedGear)
+class CachedGearCostModel(CostModel):
+    """The cost of a step of `cached_gear`."""
+
+    strategy: CachedGear
+
+    def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
+        strategy = self.strategy
         if not isinstance(workload, ItemWorkload):
             raise StrategyError(
                 f"cached_gear cannot predict {workload.name}, in which no encoder is called with item ids.\n"
                 "  give an ItemEncoderTask whose encoder is a geartrain.ItemEncoder"
             )
         items = ItemsPerStep(due=0.0, expired=0.0)
-        if self.accumulate is not None and workload.encoder is not None:
-            items = expected_items(workload.popularity, batch, self.ttl, self.accumulate)
-        num_head_workers = self._count_head_workers(placement.num_workers)
+        if strategy.accumulate is not None and workload.encoder is not None:
+            items = expected_items(workload.popularity, batch, strategy.ttl, strategy.accumulate)
+        num_head_workers = strategy.count_head_workers(placement.num_workers)
         cost = CachedGearCost(workload, placement, batch, compute_model, items, num_head_workers).step_cost()
         note = (
             f"with a warm cache, a step encodes {items.due + items.expired:.1f} of its "
@@ -172,6 +179,25 @@ class CachedGear(Strategy):
             f"filling the cache encodes about {sum(workload.popularity.num_items):,.0f}"
         )
         return replace(cost, notes=(note,))
+
+
+@describes(CachedGear)
+class CachedGearSearchSpace(SearchSpace):
+    """What the searches try for `cached_gear`."""
+
+    options = {"ttl": (10, 50, 200), "accumulate": (2, 8, 32)}
+
+
+@describes(CachedGear)
+class CachedGearClaims(Claims):
+    """The results that `cached_gear` must reproduce."""
+
+    strategy: CachedGear
+    matches_single_process = False
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        uncached = replace(self.strategy, ttl=1, accumulate=1)
+        return (Equivalence(uncached, "close", DDP(), tolerance=1e-5),)
 
 
 class CachedGearWorker(Worker):

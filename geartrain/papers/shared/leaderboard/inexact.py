@@ -24,6 +24,7 @@ from geartrain.papers.shared.leaderboard.trials import (
     describe,
     make_run,
 )
+from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
 from geartrain.training.results.run_result import RunResult
 from geartrain.tuning.compare.retiming import learning_depends_on_timing
@@ -308,7 +309,7 @@ class Tuner:
             return False
         strategy = parse(self._method.strategy(point.variant))
         # The formula gives the step of the slowest worker, for whom the others of such a strategy do not wait.
-        return strategy.has_analytical_model and not learning_depends_on_timing(strategy)
+        return CostModel.of(strategy).is_analytical and not learning_depends_on_timing(strategy)
 
 
 def score_inexact(

@@ -19,6 +19,7 @@ from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.run.arguments import resolve_task
 from geartrain.run.options import RunOptions
 from geartrain.run.run import Run
+from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
 from geartrain.training.results.run_result import RunResult
 from geartrain.tuning.compare.compare import build_grid
@@ -108,7 +109,7 @@ class TrialRunner:
 
     def time_steps(self, method: RankedMethod, setting: Setting, network: NamedNetwork) -> RunResult:
         """Run a few steps of an exact strategy. Raises as `train` does."""
-        steps = 1 + parse(setting.strategy).profiling_steps + _TIMED_STEPS
+        steps = 1 + CostModel.of(parse(setting.strategy)).warmup_steps + _TIMED_STEPS
         options = RunOptions(steps=steps, evaluate=False, progress=False)
         return self._execute(method, replace(setting, lr_scale=1.0), [network], options)[0]
 
@@ -177,7 +178,7 @@ def _tiny_fingerprint(strategy: str, task: str | None) -> dict[str, float]:
 @cache
 def _exact_fingerprint(method: RankedMethod, job: TrainedJob) -> dict[str, float]:
     strategy = parse(method.strategy(method.variants()[0]))
-    options = RunOptions(steps=strategy.profiling_steps + _FINGERPRINT_STEPS, evaluate=False, progress=False)
+    options = RunOptions(steps=CostModel.of(strategy).warmup_steps + _FINGERPRINT_STEPS, evaluate=False, progress=False)
     try:
         run = make_run(job, method, Setting(str(strategy), job.first_batch), job.networks[0])
         (result,) = _execute_runs([run], options, 1.0, NullProgress())

@@ -6,8 +6,10 @@ import math
 
 from geartrain.papers.shared.sparse_linear.task import SPARSE_LINEAR_TASKS, SparseLinearTask
 from geartrain.papers.shared.sparse_linear.worker import import_sgd_kernels
+from geartrain.simulator.descriptions import describes
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.strategy_api import Task
+from geartrain.tuning.conformance.claims import Claims
 
 
 class SparseLinearStrategy(Strategy):
@@ -15,7 +17,6 @@ class SparseLinearStrategy(Strategy):
 
     task_kind = SPARSE_LINEAR_TASKS
     on_resize = "parts"
-    matches_single_process = False  # a plain loop takes one update per batch
     attach_unsupported_reason = "it runs its own compiled loop over the samples of a SparseLinearTask"
 
     def check_task(self, task: Task, num_workers: int) -> None:
@@ -25,3 +26,10 @@ class SparseLinearStrategy(Strategy):
         num_samples = task.unwrap(SparseLinearTask).problem.num_samples
         batches_per_epoch = math.ceil(num_samples / batch)
         return round(num_samples / batches_per_epoch)
+
+
+@describes(SparseLinearStrategy)
+class SparseLinearClaims(Claims):
+    """The results that `SparseLinearStrategy` must reproduce."""
+
+    matches_single_process = False  # a plain loop takes one update per batch

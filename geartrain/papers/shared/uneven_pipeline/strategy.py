@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.strategy import Requirements, Strategy
+from geartrain.tuning.conformance.claims import Claims
 
 if TYPE_CHECKING:
     from geartrain.training.task.definition import Task
@@ -18,7 +20,6 @@ if TYPE_CHECKING:
 class UnevenPipelineStrategy(Strategy):
     """Base class of pipeline strategies whose stages may have different numbers of data-parallel replicas."""
 
-    matches_single_process = False
     requirements = Requirements(sequential_model=True, uneven_replicas=True)
     attach_unsupported_reason = "each worker holds only one stage, but a training loop calls the whole model"
 
@@ -48,3 +49,10 @@ class UnevenPipelineStrategy(Strategy):
                 f"{self.name} cannot split {workload.name} into {num_stages} stages: it has {num_blocks} block(s) that "
                 "pass a single tensor to the next.\n  use fewer stages, or ddp or fsdp"
             )
+
+
+@describes(UnevenPipelineStrategy)
+class UnevenPipelineClaims(Claims):
+    """The results that `UnevenPipelineStrategy` must reproduce."""
+
+    matches_single_process = False
