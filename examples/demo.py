@@ -60,10 +60,11 @@ def plan_fine_tuning() -> gt.PlanResult:
 
 
 def summarize(search: gt.SearchResult, fault: gt.RunResult, gear: gt.RunResult) -> list[str]:
-    encoded = gear.strategy_metrics["items_encoded"]
+    encoded = gear.quality.strategy_metrics["items_encoded"]
     return [
         search.headline(),
-        f"With {len(fault.lost_workers)} of {fault.workers} nodes lost, the others reach a loss of {fault.metric:.2f}.",
+        f"With {len(fault.nodes.lost_workers)} of {fault.setup.workers} nodes lost, "
+        f"the others reach a loss of {fault.quality.metric:.2f}.",
         f"cached_gear encodes {encoded[1]:.0f} items in its first step, and {encoded[gear.steps]:.0f} in its last, "
         "when it finds the others in its cache. That costs some quality.",
     ]

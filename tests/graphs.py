@@ -49,6 +49,6 @@ def assert_matches_plain_loop(model, strategy, workers, data=None):
         optimizer.step()
         losses.append(loss.item())
     result = gt.train(task, strategy=strategy, workers=workers, steps=2, **SIMULATED)
-    actual = (result.model.state_dict(), list(result.losses.values()), result.metrics["loss"])
+    actual = (result.model.state_dict(), list(result.quality.losses.values()), result.quality.metrics["loss"])
     expected = (reference.state_dict(), losses, loss_on(data["val_mask"]).item())
     torch.testing.assert_close(actual, expected, rtol=1e-10, atol=1e-12)

@@ -105,7 +105,7 @@ class RecordingLab(Lab):
     def train(self, job, strategy, *args, **kwargs):
         trained = super().train(job, strategy, *args, **kwargs)
         for name, value in run_values(trained.runs[0]).items():
-            self._note(f"{name} of {trained.runs[0].task} with {strategy}", value)
+            self._note(f"{name} of {trained.runs[0].setup.task} with {strategy}", value)
         return trained
 
     def note_method(self, outcome, label):

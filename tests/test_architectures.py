@@ -79,7 +79,7 @@ def train(task, strategy, workers, engine="simulated"):
 
 def assert_equals_plain_loop(result, name, **options):
     losses, weights = plain_result(name, **options)
-    assert list(result.losses.values()) == pytest.approx(losses, rel=2e-5)
+    assert list(result.quality.losses.values()) == pytest.approx(losses, rel=2e-5)
     torch.testing.assert_close(result.model.state_dict(), weights, rtol=0, atol=1e-5)  # weights move by about 2e-2
 
 

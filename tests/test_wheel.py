@@ -54,4 +54,4 @@ def test_commands_work_with_the_newest_dependencies(python, workdir):
     training = "train --task digits --strategy fsdp --workers 2 --steps 4"
     real = run(f"{training} --out real")
     simulated = run(f"{training} --out simulated --engine simulated --cluster ethernet-1g")
-    assert simulated["losses"] == pytest.approx(real["losses"], rel=1e-4)
+    assert simulated["quality"]["losses"] == pytest.approx(real["quality"]["losses"], rel=1e-4)

@@ -62,11 +62,11 @@ def step_time_errors(quick: bool) -> Outputs:
         times = []
         for predicted, measured in zip(simulated, emulated, strict=True):
             if measured.error:
-                raise RuntimeError(f"{measured.description} failed: {measured.error}")
-            errors.append(predicted.step_time / measured.step_time - 1)
-            times.append((measured.step_time, predicted.step_time))
-            cells = (*map(format_ms, times[-1]), f"{errors[-1]:+.1%}", f"{measured.emulation['host_busy']:.0%}")
-            yield name, f"`{measured.strategy}`", *cells
+                raise RuntimeError(f"{measured.setup.description} failed: {measured.error}")
+            errors.append(predicted.timing.step_time / measured.timing.step_time - 1)
+            times.append((measured.timing.step_time, predicted.timing.step_time))
+            cells = (*map(format_ms, times[-1]), f"{errors[-1]:+.1%}", f"{measured.traffic.emulation['host_busy']:.0%}")
+            yield name, f"`{measured.setup.strategy}`", *cells
         for faster, slower in combinations(sorted(times), 2):
             if slower[0] > TIE * faster[0] and slower[1] < faster[1]:
                 num_swapped += 1

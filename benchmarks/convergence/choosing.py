@@ -107,7 +107,7 @@ def mean_time(model: Model, cluster: str, setting: dict[str, Any], seeds: Sequen
     # This is `compare`, without the training of one worker that it would add each time.
     grid = build_grid([run], options, seeds, (), 1, follow_schedule=False, runs_here=True, run_lr_scales=[lr_scale])
     results = run_grid(replace(grid, baseline=None), NullProgress()).results
-    return fmean(result.time_to_target or math.inf for result in results)
+    return fmean(result.timing.time_to_target or math.inf for result in results)
 
 
 def best_of_all(name: str, model: Model, cluster: str, quick: bool) -> list[dict[str, Any]]:

@@ -167,12 +167,12 @@ def train(setting: Setting) -> Curve:
         )
     except NonFiniteLossError:
         return Curve(times=[], metrics={}, steps=0, overhead=0.0)
-    evaluations = {**result.evaluations, result.steps: result.metrics}
+    evaluations = {**result.quality.evaluations, result.steps: result.quality.metrics}
     return Curve(
-        times=[offset + result.loss_times[step] for step in evaluations],
+        times=[offset + result.timing.loss_times[step] for step in evaluations],
         metrics={name: [metrics[name] for metrics in evaluations.values()] for name in TARGETS},
         steps=result.steps,
-        overhead=time.perf_counter() - start - result.loss_times[result.steps],
+        overhead=time.perf_counter() - start - result.timing.loss_times[result.steps],
     )
 
 

@@ -101,4 +101,8 @@ def _compare(setup: Setup) -> Outcome:
         return Outcome(metric=math.nan, steps_to_target=math.inf, step_time=math.nan)
     if result.error:
         raise RuntimeError(f"{setup} failed: {result.error}")
-    return Outcome(metric=result.metric, steps_to_target=result.steps_to_target or math.inf, step_time=result.step_time)
+    return Outcome(
+        metric=result.quality.metric,
+        steps_to_target=result.quality.steps_to_target or math.inf,
+        step_time=result.timing.step_time,
+    )

@@ -62,12 +62,14 @@ def added_techniques(quick: bool) -> Outputs:
                 evaluate_every=0 if quick else EVALUATE_EVERY,
             )
             results.append(result)
-        seconds = [steps_to_target(result.evaluations, problem.target) * result.step_time for result in results]
+        seconds = [
+            steps_to_target(result.quality.evaluations, problem.target) * result.timing.step_time for result in results
+        ]
         yield (
             technique,
             f"`{strategy}`",
-            f"{fmean(result.bytes_sent_per_rank for result in results) / 1e3:.1f}",
-            f"{fmean(result.step_time for result in results) * 1e3:.1f}",
-            format_range([result.metrics[METRIC] for result in results], 3),
+            f"{fmean(result.traffic.bytes_sent_per_rank for result in results) / 1e3:.1f}",
+            f"{fmean(result.timing.step_time for result in results) * 1e3:.1f}",
+            format_range([result.quality.metrics[METRIC] for result in results], 3),
             format_range(seconds, 1),
         )

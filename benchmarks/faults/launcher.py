@@ -118,7 +118,7 @@ class Training:
             outcome.relaunched = True
             self._start(self._out, self._nodes)
             outcome.problems += self._finish()
-        if fault.kind == "join" and _read_result(self._out).get("workers") != NUM_NODES:
+        if fault.kind == "join" and _read_result(self._out).get("setup", {}).get("workers") != NUM_NODES:
             outcome.problems.append("the new node did not train")
         self._measure(outcome, fault_time)
         return outcome
@@ -132,8 +132,8 @@ class Training:
         if problems:
             return [f"in the undisturbed run, {problem}" for problem in problems]
         tolerance = _RESIZED_TOLERANCE if self._elastic else 0.0
-        losses = _read_result(self._out)["losses"]
-        for step, expected_loss in _read_result(out)["losses"].items():
+        losses = _read_result(self._out)["quality"]["losses"]
+        for step, expected_loss in _read_result(out)["quality"]["losses"].items():
             if not math.isclose(losses.get(step, math.inf), expected_loss, rel_tol=tolerance):
                 problems.append(f"the loss of step {step} is {losses.get(step)}, and {expected_loss} if undisturbed")
                 break

@@ -74,7 +74,7 @@ def step_times(quick: bool) -> Outputs:
         result = gt.train(task, workers=1, device="cpu", batch=BATCH, steps=steps, callbacks=turns, progress=False)
     finally:
         torch.set_num_threads(previous_threads)
-    assert math.isclose(result.losses[steps], turns.plain_loss, rel_tol=1e-3)
+    assert math.isclose(result.quality.losses[steps], turns.plain_loss, rel_tol=1e-3)
     ours = turns.train_seconds[WARMUP_STEPS:]
     plain = turns.plain_seconds[WARMUP_STEPS:]
     ratio = statistics.median(first / second for first, second in zip(ours, plain, strict=True))

@@ -21,7 +21,7 @@ def speed(quick):
     yield Header("strategy", "workers", "step")
     for strategy, workers in runs[-1:] if quick else runs:
         run = gt.train(task, strategy=strategy, workers=workers, batch=32, steps=steps, evaluate=False)
-        yield f"`{strategy}`", workers, format_ms(run.step_time)
+        yield f"`{strategy}`", workers, format_ms(run.timing.step_time)
 
 
 @dataclass

@@ -108,7 +108,7 @@ def train_with_geartrain(strategy: str, steps: int, **options: Any) -> tuple[flo
         max_grad_norm=1.0,
     )
     result = gt.train(task, strategy=strategy, batch=BATCH, steps=steps, log_every=LOG_EVERY, **options)
-    return timed_loss.step_time(steps), result.losses[steps]
+    return timed_loss.step_time(steps), result.quality.losses[steps]
 
 
 def main(folder: Path, strategy: str, steps: int, sides: list[str]) -> None:

@@ -101,7 +101,7 @@ def time_simulation(case: Case, cores: int) -> tuple[Seconds, Any]:
         batch=case.batch * WORKERS,
         steps=WARMUP_STEPS + case.steps,
     )
-    return seconds_per_batch(case), (result.losses, result.training_time)
+    return seconds_per_batch(case), (result.quality.losses, result.timing.training_time)
 
 
 def simulation_speed(quick: bool) -> Outputs:

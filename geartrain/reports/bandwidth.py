@@ -57,7 +57,7 @@ def bandwidth_sweeps(verdicts: Sequence[Verdict]) -> list[list[BandwidthVerdict]
 def _split_off_bandwidth(run: RunResult) -> tuple[float, str] | None:
     """Return the bandwidth between the run's nodes and a key for everything else, or None unless it is one number."""
     try:
-        cluster = dict(run.config["cluster"])
+        cluster = dict(run.setup.config["cluster"])
         link = dict(cluster["topology"]["link"])
         bandwidth = LinkSpec.model_validate(link).bandwidth
     except (KeyError, TypeError, ValueError):  # the configuration comes from a file
@@ -66,7 +66,14 @@ def _split_off_bandwidth(run: RunResult) -> tuple[float, str] | None:
     cluster["topology"] = {**cluster["topology"], "link": link}
     for name in _DESCRIPTIVE_CLUSTER_FIELDS:
         cluster.pop(name, None)
-    rest = [run.subject, run.engine, run.target_loss, run.target_metric, run.config.get("compute"), cluster]
+    rest = [
+        run.setup.subject,
+        run.setup.engine,
+        run.setup.target_loss,
+        run.setup.target_metric,
+        run.setup.config.get("compute"),
+        cluster,
+    ]
     return bandwidth, json.dumps(rest, sort_keys=True)
 
 

@@ -38,22 +38,22 @@ class LineStyles:
 
     @classmethod
     def from_runs(cls, runs: Sequence[RunResult]) -> LineStyles:
-        runs = [run for run in runs if run.strategy != ONE_WORKER]
-        return cls(list(dict.fromkeys(run.strategy for run in runs)), sorted({run.workers for run in runs}))
+        runs = [run for run in runs if run.setup.strategy != ONE_WORKER]
+        return cls(list(dict.fromkeys(run.setup.strategy for run in runs)), sorted({run.setup.workers for run in runs}))
 
     def make_series(self, run: RunResult, points: Sequence[tuple[float, float]]) -> LineSeries:
         """Return a chart line through `points`, colored by the run's strategy and dashed by its worker count."""
-        workers = format_workers(run.workers) if len(self.worker_counts) > 1 else ""
-        if run.strategy == ONE_WORKER:
+        workers = format_workers(run.setup.workers) if len(self.worker_counts) > 1 else ""
+        if run.setup.strategy == ONE_WORKER:
             dash = len(self.worker_counts) if workers else 0
             return LineSeries(
                 name=ONE_WORKER, points=points, color=GRAY_PALETTE_INDEX, dash=dash, dash_legend_label=workers
             )
         return LineSeries(
-            name=run.strategy,
+            name=run.setup.strategy,
             points=points,
-            color=self.strategies.index(run.strategy),
-            dash=self.worker_counts.index(run.workers),
+            color=self.strategies.index(run.setup.strategy),
+            dash=self.worker_counts.index(run.setup.workers),
             dash_legend_label=workers,
         )
 
@@ -61,17 +61,17 @@ class LineStyles:
 def step_time_bar(run: RunResult, suffix: str = "") -> StackedTimeBar:
     """Return the mean step of `run` as a bar of compute, exposed communication and wait."""
     return StackedTimeBar(
-        name=run.label,
+        name=run.setup.label,
         label_suffix=suffix,
-        segments=(run.compute, run.exposed_communication, run.wait),
-        analytical_seconds=run.analytical_step_time,
+        segments=(run.timing.compute, run.timing.exposed_communication, run.timing.wait),
+        analytical_seconds=run.timing.analytical_step_time,
     )
 
 
 def _timed_mean_runs(trials: Sequence[Trial]) -> list[RunResult]:
     """Return the mean over seeds of each trial that has a step time, by increasing number of workers."""
     runs = [trial.mean_run() for trial in trials]
-    return sorted((run for run in runs if run.step_time), key=lambda run: run.workers)
+    return sorted((run for run in runs if run.timing.step_time), key=lambda run: run.setup.workers)
 
 
 def step_breakdown_figure(trials: Sequence[Trial], group_title: str = "") -> FigureView:
@@ -83,8 +83,8 @@ def step_breakdown_figure(trials: Sequence[Trial], group_title: str = "") -> Fig
     bars = []
     for run in runs:
         suffix = ""
-        if runs[0].workers != runs[-1].workers:
-            suffix += f", {format_workers(run.workers)}"
+        if runs[0].setup.workers != runs[-1].setup.workers:
+            suffix += f", {format_workers(run.setup.workers)}"
         if not run.covers_period:
             suffix += " (part of a period)"
         bars.append(step_time_bar(run, suffix))
@@ -101,15 +101,17 @@ def scaling_chart(trials: Sequence[Trial], styles: LineStyles) -> alt.LayerChart
         return None
     series = []
     for color, name in enumerate(styles.strategies):
-        points = [(run.workers, run.throughput or 0.0) for run in runs if run.strategy == name]
+        points = [(run.setup.workers, run.throughput or 0.0) for run in runs if run.setup.strategy == name]
         series.append(LineSeries(name=name, points=points, color=color))
     alone: dict[int, float] = {}
     for run in runs:
         if run.baseline and run.baseline.fits and run.baseline.step_time:
-            alone[run.workers] = max(alone.get(run.workers, 0.0), run.baseline_samples / run.baseline.step_time)
+            alone[run.setup.workers] = max(
+                alone.get(run.setup.workers, 0.0), run.setup.baseline_samples / run.baseline.step_time
+            )
     if alone:
         series.append(LineSeries(name=ONE_WORKER, points=list(alone.items()), color=GRAY_PALETTE_INDEX))
-    counts = sorted({run.workers for run in runs})
+    counts = sorted({run.setup.workers for run in runs})
     x = ChartAxis(title="workers", log=counts[-1] > 4 * counts[0], include_zero=False, ticks=counts)
     return line_chart(series, x, ChartAxis(title="samples per second", quantity="count"))
 

@@ -29,7 +29,7 @@ def is_tie(best: float, other: float, tolerance: float = TIE_TOLERANCE) -> bool:
 
 def time_tolerance(run: RunResult) -> float:
     """Return the relative difference up to which the run's times count as equal to others."""
-    if run.config.get("compute") == "measured":
+    if run.setup.config.get("compute") == "measured":
         return _MEASURED_TIE_TOLERANCE
     return TIE_TOLERANCE
 
@@ -52,8 +52,8 @@ def time_of_slowest(runs: Sequence[RunResult]) -> float:
 
     While no strategy has reached the target, all others get this time too.
     """
-    steps = max(run.given_steps for run in runs)
-    return max((run.loss_times.get(steps, run.learning_time) for run in runs if not run.error), default=0.0)
+    steps = max(run.setup.given_steps for run in runs)
+    return max((run.timing.loss_times.get(steps, run.learning_time) for run in runs if not run.error), default=0.0)
 
 
 def is_short_of(run: RunResult, seconds: float) -> bool:
@@ -68,17 +68,17 @@ def cut_short_before(trials: Iterable[Trial], seconds: float) -> list[Trial]:
 
 def describe_cut(trial: Trial, consequence: str) -> str:
     """Say what ended the trial before its target, what follows from that, and what to do. There is no final period."""
-    missed = [run for run in trial.runs if run.time_to_target is None]
+    missed = [run for run in trial.runs if run.timing.time_to_target is None]
     run = min(missed, key=lambda run: run.learning_time)
-    name = run.replace(seed_varies=False).label
+    name = run.setup.replace(seed_varies=False).label
     time = format_time(run.learning_time)
     if run.interrupted:
         return f"{name} was interrupted {consequence}; let the comparison finish"
     if run.error:
         return f"{name} failed after {time} {consequence}; see its error"
-    if run.schedule_steps is not None and run.max_steps >= run.schedule_steps:
+    if run.setup.schedule_steps is not None and run.setup.max_steps >= run.setup.schedule_steps:
         return (
             f"{name} came to the end of the task's learning-rate schedule after {time} {consequence}; "
-            f"lengthen that beyond {run.schedule_steps} steps"
+            f"lengthen that beyond {run.setup.schedule_steps} steps"
         )
     return f"{name} ran out of steps after {time} {consequence}; raise {Option('steps')}"

@@ -25,22 +25,22 @@ _LEGEND = {"compute": "training", "wait": "lost work or restart", "background": 
 
 def fault_figure(run: RunResult) -> FigureView | None:
     """Return the timeline of a run's faults and restarts, or None if it had neither."""
-    faults = run.events
+    faults = run.nodes.events
     restarts = run.restarts
     if not faults and not restarts:
         return None
-    run_end = max((rank["time"] for rank in run.ranks), default=0.0)
+    run_end = max((rank["time"] for rank in run.nodes.ranks), default=0.0)
     steps_by_rank = defaultdict(list)
     for step in read_step_records(run):
         steps_by_rank[step.get("rank")].append(step)
-    names = rank_names(run.ranks)
+    names = rank_names(run.nodes.ranks)
     rows = [
         TimelineRow(
             names[rank],
             main=[*_training_intervals(steps_by_rank[rank]), *_downtime_intervals(restarts)],
             background=[_fault_interval(fault, run_end) for fault in faults if rank in fault["ranks"]],
         )
-        for rank in select_ranks_to_display(run.ranks)
+        for rank in select_ranks_to_display(run.nodes.ranks)
     ]
     timeline = RunTimeline(0, max(1, round(run_end * 1e9)), rows, "the whole run")
     return FigureView(

@@ -29,10 +29,10 @@ _DIVERGENCE_FACTOR = 10
 def default_quality(trials: Sequence[Trial]) -> Quality:
     """Return what the target is about, or else the main metric. Without periodic evaluations, the training loss."""
     runs = _all_runs(trials)
-    min_evaluations = 1 if runs[0].has_target else 2  # a target is never shown as a training loss
-    if all(len(run.evaluations) < min_evaluations for run in runs):
+    min_evaluations = 1 if runs[0].setup.has_target else 2  # a target is never shown as a training loss
+    if all(len(run.quality.evaluations) < min_evaluations for run in runs):
         return "training_loss"
-    if runs[0].target_loss is not None and runs[0].target_metric is None:
+    if runs[0].setup.target_loss is not None and runs[0].setup.target_metric is None:
         return "loss"
     return "metric"
 
@@ -59,7 +59,7 @@ def learning_curve_figures(trials: Sequence[Trial], styles: LineStyles, group_ti
     remarks = ""
     if any(len(trial.runs) > 1 for trial in trials):
         remarks += " Mean and standard deviation over seeds; after the first has stopped, the others are thin lines."
-    if any(run.lr_scale is not None and run.command == "compare" for run in runs):
+    if any(run.setup.lr_scale is not None and run.setup.command == "compare" for run in runs):
         remarks += " Each strategy is shown at its best learning rate."
 
     figures = []
@@ -79,9 +79,9 @@ def learning_curve_figures(trials: Sequence[Trial], styles: LineStyles, group_ti
 
 def axis_title(run: RunResult, name: str) -> str:
     """Return `name`, preceded by the engine unless the run was real."""
-    if run.engine == "real":
+    if run.setup.engine == "real":
         return name
-    return f"{run.engine} {name}"
+    return f"{run.setup.engine} {name}"
 
 
 def _all_runs(trials: Sequence[Trial]) -> list[RunResult]:
@@ -96,9 +96,9 @@ def _all_runs(trials: Sequence[Trial]) -> list[RunResult]:
 
 def _values_by_step(run: RunResult, y: Quality) -> Mapping[int, float]:
     if y == "training_loss":
-        return run.losses
+        return run.quality.losses
     values = {}
-    for step, metrics in run.evaluations.items():
+    for step, metrics in run.quality.evaluations.items():
         name = loss_name(metrics) if y == "loss" else next(iter(metrics), "")
         if math.isfinite(metrics.get(name, math.nan)):
             values[step] = metrics[name]
@@ -110,9 +110,9 @@ def _curve(run: RunResult, x: Progress, y: Quality) -> dict[int, tuple[float, fl
     values = _values_by_step(run, y)
     positions: Mapping[int, float]
     if x == "time":
-        positions = run.loss_times if y == "training_loss" else run.evaluation_times
+        positions = run.timing.loss_times if y == "training_loss" else run.timing.evaluation_times
     elif x == "bytes":
-        positions = run.cumulative_bytes
+        positions = run.traffic.cumulative_bytes
     else:
         positions = {step: step for step in values}
     return {step: (positions[step], values[step]) for step in sorted(values) if step in positions}
@@ -160,16 +160,16 @@ def downsample(points: Sequence[tuple[float, float]], stride: int) -> list[tuple
 
 def _target(runs: Sequence[RunResult], y: Quality) -> float | None:
     first = runs[0]
-    if y == "metric" and first.target_metric is not None:
-        return first.target_metric
+    if y == "metric" and first.setup.target_metric is not None:
+        return first.setup.target_metric
     if y != "training_loss" and _metric_name(runs, y) == _metric_name(runs, "loss"):
-        return first.target_loss
+        return first.setup.target_loss
     return None
 
 
 def _metric_name(runs: Sequence[RunResult], y: Quality) -> str:
     for run in runs:
-        for metrics in run.evaluations.values():
+        for metrics in run.quality.evaluations.values():
             if metrics:
                 return loss_name(metrics) if y == "loss" else next(iter(metrics))
     return y
@@ -202,7 +202,7 @@ def _quality_axis(runs: Sequence[RunResult], series: Sequence[LineSeries], y: Qu
     for line in series:
         values += [value for _, value in line.points]
         first_values.setdefault(line.name, line.points[0][1])
-    is_loss = y != "metric" or is_lower_better(_metric_name(runs, y), runs[0].lower_is_better)
+    is_loss = y != "metric" or is_lower_better(_metric_name(runs, y), runs[0].setup.lower_is_better)
     if not is_loss or min(values) <= 0:
         return axis
     axis = replace(axis, log=max(values) > _MIN_RANGE_FOR_LOG_SCALE * min(values))

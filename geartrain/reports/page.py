@@ -124,7 +124,7 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
     verdict_views = []
     comparisons = []
     for group, verdict in zip(group_runs(runs), verdicts, strict=True):
-        if len(group.runs) == 1 and group.runs[0].command == "train":
+        if len(group.runs) == 1 and group.runs[0].setup.command == "train":
             continue  # one training was not meant to be ranked
         verdict_views.append((verdict, ranking_figure(verdict)))
         comparisons.append(
@@ -144,7 +144,7 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
         damage=damage,
         verdicts=verdict_views,
         bandwidth_figures=bandwidth_figures(verdicts, styles),
-        trainings=[run for run in runs if run.command == "train"],
+        trainings=[run for run in runs if run.setup.command == "train"],
         runs_table=build_runs_table(runs, verdicts),
         comparisons=comparisons,
         runs=[_run_details(run, max_intervals) for run in on_disk],
@@ -153,11 +153,11 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
 
 def report_title(runs: Sequence[RunResult]) -> str:
     """Return a title that names the tasks, clusters and engines of `runs`."""
-    tasks = _join_distinct([run.task for run in runs]) or "a run"
-    clusters = _join_distinct([run.cluster for run in runs]) or "unknown machines"
-    engines = _join_distinct([run.engine for run in runs]) or "unknown"
+    tasks = _join_distinct([run.setup.task for run in runs]) or "a run"
+    clusters = _join_distinct([run.setup.cluster for run in runs]) or "unknown machines"
+    engines = _join_distinct([run.setup.engine for run in runs]) or "unknown"
     title = f"{tasks} on {clusters}, {engines} engine"
-    if any(run.virtual for run in runs) and "," not in engines:
+    if any(run.timing.virtual for run in runs) and "," not in engines:
         title += " (virtual time)"
     return title
 
@@ -167,26 +167,26 @@ def _join_distinct(names: Sequence[str]) -> str:
 
 
 def _run_name(run: RunResult) -> str:
-    return f"{run.label}, {run.cluster}, {run.engine}, {format_workers(run.workers)}"
+    return f"{run.setup.label}, {run.setup.cluster}, {run.setup.engine}, {format_workers(run.setup.workers)}"
 
 
 def _run_details(run: RunResult, max_intervals: int) -> RunDetailsView:
     figures = [
         fault_figure(run),
-        timeline_figure(read_trace(run), run.ranks, max_intervals),
+        timeline_figure(read_trace(run), run.nodes.ranks, max_intervals),
         rank_breakdown_figure(run),
         rank_wait_heatmap(run),
         link_traffic_figure(run),
         staleness_figure(run),
     ]
-    if run.command == "compare":  # the section of a training has them already
+    if run.setup.command == "compare":  # the section of a training has them already
         figures += run.strategy_metric_figures()
     # The per-rank traffic is long, and run.json has it.
-    analytical = {key: value for key, value in (run.analytical or {}).items() if key != "sent"}
+    analytical = {key: value for key, value in (run.timing.analytical or {}).items() if key != "sent"}
     config = {"folder": str(run.out), **dict(run.setup), "analytical": analytical, "versions": run.versions}
     return RunDetailsView(
         name=_run_name(run),
-        summary=run.slowest_rank,
+        summary=run.nodes.slowest_rank,
         notes=run.notes,
         figures=[figure for figure in figures if figure],
         config_json=json.dumps(to_jsonable(config), indent=1, ensure_ascii=False),

@@ -49,4 +49,4 @@ def _time_to_target_bar(trial: Trial) -> StackedTimeBar:
     time = trial.statistics("time_to_target")
     note = format_time_to_target(trial.runs)
     assert time is not None and note is not None, "a ranked trial has reached the target"
-    return StackedTimeBar(name=trial.mean_run().label, segments=(time.mean,), note=note)
+    return StackedTimeBar(name=trial.mean_run().setup.label, segments=(time.mean,), note=note)

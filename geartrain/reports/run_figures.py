@@ -53,11 +53,11 @@ def timeline_figure(trace: JsonObject | None, ranks: Sequence[JsonObject], max_i
 def rank_breakdown_figure(run: RunResult) -> FigureView:
     """Return a figure of each rank's total compute, exposed communication and wait time."""
     title = "Time breakdown by rank"
-    totals: dict[int, JsonObject] = {row["rank"]: row for row in run.ranks}
+    totals: dict[int, JsonObject] = {row["rank"]: row for row in run.nodes.ranks}
     if not totals:
         return FigureView(title, "The folder has no per-rank times.")
-    ranks = select_ranks_to_display(run.ranks)
-    names = rank_names(run.ranks)
+    ranks = select_ranks_to_display(run.nodes.ranks)
+    names = rank_names(run.nodes.ranks)
     if len(ranks) > _MAX_RANK_BARS:
         ranks.sort(key=lambda rank: (totals[rank].get("wait") or 0.0, rank))
         middle = len(ranks) // 2
@@ -76,13 +76,13 @@ def rank_breakdown_figure(run: RunResult) -> FigureView:
 def link_traffic_figure(run: RunResult) -> FigureView:
     """Return a figure of the bytes per step on the busiest links."""
     title = "Bytes per link and step"
-    if not any(run.link_bytes.values()):
+    if not any(run.traffic.link_bytes.values()):
         return FigureView(
-            title, f"Engine {run.engine or 'unknown'} does not measure single links, or nothing was sent."
+            title, f"Engine {run.setup.engine or 'unknown'} does not measure single links, or nothing was sent."
         )
     # After resuming with other workers, the log and its byte counts start at a later step.
     first_step = min((row["step"] for row in read_step_records(run)), default=0)
-    links = sorted(run.link_bytes.items(), key=lambda item: -item[1])
+    links = sorted(run.traffic.link_bytes.items(), key=lambda item: -item[1])
     steps = max(run.steps - first_step, 1)
     bars = [
         (name, nbytes / steps, f"{name}\n{format_size(nbytes / steps)} per step, {format_size(nbytes)} in total")
@@ -98,12 +98,12 @@ def link_traffic_figure(run: RunResult) -> FigureView:
 def rank_wait_heatmap(run: RunResult) -> FigureView:
     """Return a heatmap of how long each rank waited for each other rank."""
     title = "Wait time between ranks"
-    ranks = select_ranks_to_display(run.ranks) or sorted({rank for rank, _, _ in run.waits})
-    names = rank_names(run.ranks)
+    ranks = select_ranks_to_display(run.nodes.ranks) or sorted({rank for rank, _, _ in run.nodes.waits})
+    names = rank_names(run.nodes.ranks)
     positions: dict[int | None, int] = {rank: index for index, rank in enumerate(ranks)}
     other_column = len(ranks)
     waits: dict[tuple[int, int], float] = defaultdict(float)
-    for rank, peer, seconds in run.waits:
+    for rank, peer, seconds in run.nodes.waits:
         if seconds > 0 and rank in positions:
             waits[positions[rank], positions.get(peer, other_column)] += seconds
     if not waits:

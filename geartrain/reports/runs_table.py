@@ -22,20 +22,20 @@ _Column = tuple[str, Callable[[RunResult], str | None]]
 _MAX_EXPANDED_ROWS = 12
 
 _ENGINE_AND_CLUSTER_COLUMNS: tuple[_Column, ...] = (
-    ("engine", lambda run: run.engine or None),
-    ("cluster", lambda run: run.cluster or None),
+    ("engine", lambda run: run.setup.engine or None),
+    ("cluster", lambda run: run.setup.cluster or None),
 )
 _COMPRESSION_COLUMNS: tuple[_Column, ...] = (
-    ("codec", lambda run: _format_step_phase_time(run.codec, run)),
-    ("in flight", lambda run: _format_step_phase_time(run.communication, run)),
-    ("hidden comm.", lambda run: _format_step_phase_time(run.hidden_communication, run)),
-    ("residual memory", lambda run: _format_optional(run.residual_memory, format_memory)),
+    ("codec", lambda run: _format_step_phase_time(run.timing.codec, run)),
+    ("in flight", lambda run: _format_step_phase_time(run.timing.communication, run)),
+    ("hidden comm.", lambda run: _format_step_phase_time(run.timing.hidden_communication, run)),
+    ("residual memory", lambda run: _format_optional(run.memory.residual, format_memory)),
 )
 _DETAIL_TABLE_COLUMNS: tuple[_Column, ...] = (
     ("samples per\u00a0s", lambda run: _format_optional(run.throughput, format_throughput)),
-    ("messages", lambda run: f"{run.messages:.4g}" if run.has_phases else None),
-    ("analytical model", lambda run: _format_optional(run.analytical_step_time, format_table_time)),
-    ("difference", lambda run: _format_optional(run.analytical_model_error, "{:+z.1%}".format)),
+    ("messages", lambda run: f"{run.traffic.messages:.4g}" if run.has_phases else None),
+    ("analytical model", lambda run: _format_optional(run.timing.analytical_step_time, format_table_time)),
+    ("difference", lambda run: _format_optional(run.timing.analytical_model_error, "{:+z.1%}".format)),
 )
 
 
@@ -83,7 +83,7 @@ def build_runs_table(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> 
     failures: dict[str, list[str]] = {}
     for run in runs:
         if run.error:
-            failures.setdefault(run.error, []).append(expand_plural_markers(run.description))
+            failures.setdefault(run.error, []).append(expand_plural_markers(run.setup.description))
     definitions = {name: COLUMN_DEFINITIONS[name] for name, _ in main + extra if name in COLUMN_DEFINITIONS}
     return RunsTableView(_build_table(main, ordered, best), _build_table(extra, ordered, best), failures, definitions)
 
@@ -95,20 +95,20 @@ def _select_columns(runs: Sequence[RunResult]) -> tuple[list[_Column], list[_Col
     """
     varying = [(name, getter) for name, getter in _ENGINE_AND_CLUSTER_COLUMNS if len(set(map(getter, runs))) > 1]
     constant = [column for column in _ENGINE_AND_CLUSTER_COLUMNS if column not in varying]
-    identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.workers))]
+    identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.setup.workers))]
     metric_name = main_metric_name(runs)
     main: list[_Column] = [
-        ("step time", lambda run: _format_optional(run.step_time, format_table_time)),
-        ("compute", lambda run: _format_step_phase_time(run.compute, run)),
-        ("exposed comm.", lambda run: _format_step_phase_time(run.exposed_communication, run)),
-        ("wait", lambda run: _format_step_phase_time(run.wait, run)),
+        ("step time", lambda run: _format_optional(run.timing.step_time, format_table_time)),
+        ("compute", lambda run: _format_step_phase_time(run.timing.compute, run)),
+        ("exposed comm.", lambda run: _format_step_phase_time(run.timing.exposed_communication, run)),
+        ("wait", lambda run: _format_step_phase_time(run.timing.wait, run)),
         ("efficiency", lambda run: _format_optional(run.efficiency, "{:.1%}".format)),
-        ("sent per worker", lambda run: format_size(run.bytes_sent_per_rank) if run.has_phases else None),
+        ("sent per worker", lambda run: format_size(run.traffic.bytes_sent_per_rank) if run.has_phases else None),
         ("final loss", lambda run: _format_optional(run.final_loss, "{:#.3g}".format)),
-        (metric_name, lambda run: _format_optional(run.metric, "{:#.3g}".format)),
-        ("time to target", lambda run: describe_time_to_target([run]) if run.has_target else None),
+        (metric_name, lambda run: _format_optional(run.quality.metric, "{:#.3g}".format)),
+        ("time to target", lambda run: describe_time_to_target([run]) if run.setup.has_target else None),
     ]
-    compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()
+    compression = _COMPRESSION_COLUMNS if any(run.timing.codec for run in runs) else ()
     return identifying + main, [*identifying, *compression, *_DETAIL_TABLE_COLUMNS, *constant]
 
 
@@ -123,7 +123,7 @@ def _build_table(columns: Sequence[_Column], runs: Sequence[RunResult], best: Se
     rows = []
     for run in runs:
         is_best = any(run is other for other in best)
-        label = run.label
+        label = run.setup.label
         css_class = "failed" if run.error else None
         if is_best:
             label = BEST_RUN_LABEL_PREFIX + label

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
-from typing import Literal, get_args
+from typing import Literal
 
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.number_format import format_mean_and_std
@@ -16,7 +16,16 @@ from geartrain.training.results.run_result import RunResult
 
 Quantity = Literal["step_time", "final_loss", "metric", "evaluation_loss", "time_to_target", "steps_to_target"]
 
-_STEP_MEANS = (
+_QUANTITIES: dict[Quantity, Callable[[RunResult], float | None]] = {
+    "step_time": lambda run: run.timing.step_time,
+    "final_loss": lambda run: run.final_loss,
+    "metric": lambda run: run.quality.metric,
+    "evaluation_loss": lambda run: run.quality.evaluation_loss,
+    "time_to_target": lambda run: run.timing.time_to_target,
+    "steps_to_target": lambda run: run.quality.steps_to_target,
+}
+
+_TIMING_MEANS = (
     "measured_samples",
     "step_time",
     "compute",
@@ -25,10 +34,8 @@ _STEP_MEANS = (
     "codec",
     "communication",
     "hidden_communication",
-    "bytes_sent_per_rank",
-    "messages",
-    "max_bytes_sent",
 )
+_TRAFFIC_MEANS = ("bytes_sent_per_rank", "messages", "max_bytes_sent")
 
 _NUM_LAST_LOSSES = 10
 """Number of final training losses whose mean decides between learning rates if nothing else does."""
@@ -54,24 +61,24 @@ class Trial:
 
     @property
     def strategy(self) -> str:
-        return self.runs[0].strategy
+        return self.runs[0].setup.strategy
 
     @property
     def workers(self) -> int:
-        return self.runs[0].workers
+        return self.runs[0].setup.workers
 
     @property
     def batch(self) -> int:
-        return self.runs[0].batch
+        return self.runs[0].setup.batch
 
     @property
     def lr_scale(self) -> float | None:
-        return self.runs[0].lr_scale
+        return self.runs[0].setup.lr_scale
 
     @property
     def description(self) -> str:
-        """`RunResult.description` without the seed."""
-        return self.runs[0].replace(seed_varies=False).description
+        """`RunResult.setup.description` without the seed."""
+        return self.runs[0].setup.replace(seed_varies=False).description
 
     @property
     def succeeded(self) -> bool:
@@ -80,7 +87,7 @@ class Trial:
     @property
     def meets_target_at_once(self) -> bool:
         """Whether a seed's first evaluation met the target, which makes the mean time to it only an upper bound."""
-        return any(run.meets_target_at_once for run in self.runs)
+        return any(run.quality.meets_target_at_once for run in self.runs)
 
     @property
     def least_time_to_target(self) -> float:
@@ -90,14 +97,16 @@ class Trial:
     @property
     def may_reach_target_later(self) -> bool:
         """Whether some seeds have missed the target, and all of these might have reached it had they gone on."""
-        missed = [run for run in self.runs if run.time_to_target is None]
+        missed = [run for run in self.runs if run.timing.time_to_target is None]
         return bool(missed) and all(run.may_reach_target_later for run in missed)
 
     @property
     def ignores_seed(self) -> bool:
         """Whether several seeds gave the same training, as when the task sets a seed of its own."""
         first, *others = self.runs
-        return bool(others and first.losses) and all(run.losses == first.losses for run in others)
+        return bool(others and first.quality.losses) and all(
+            run.quality.losses == first.quality.losses for run in others
+        )
 
     def statistics(self, quantity: Quantity) -> SeedStatistics | None:
         """Return the mean and the deviation of `quantity` over the seeds.
@@ -106,7 +115,7 @@ class Trial:
         """
         values = []
         for run in self.runs:
-            value = getattr(run, quantity)
+            value = _QUANTITIES[quantity](run)
             if run.error or value is None or not math.isfinite(value):
                 return None
             values.append(value)
@@ -115,18 +124,22 @@ class Trial:
 
     def mean_run(self) -> RunResult:
         """Return the first run, with the step times and the traffic averaged over the seeds."""
-        first = self.runs[0].replace(seed_varies=False)
-        if any(run.step_time is None for run in self.runs):
-            return first.replace(step_time=None, timed_steps=0)
-        means = {}
-        for name in _STEP_MEANS:
-            means[name] = fmean(getattr(run, name) for run in self.runs)
-        return first.replace(timed_steps=min(run.timed_steps for run in self.runs), **means)
+        first = self.runs[0].with_setup(seed_varies=False)
+        if any(run.timing.step_time is None for run in self.runs):
+            return first.with_timing(step_time=None, timed_steps=0)
+        timing = {}
+        for name in _TIMING_MEANS:
+            timing[name] = fmean(getattr(run.timing, name) for run in self.runs)
+        traffic = {}
+        for name in _TRAFFIC_MEANS:
+            traffic[name] = fmean(getattr(run.traffic, name) for run in self.runs)
+        timed_steps = min(run.timing.timed_steps for run in self.runs)
+        return first.with_timing(timed_steps=timed_steps, **timing).with_traffic(**traffic)
 
     def record(self) -> dict[str, float | None]:
         """Return the mean and the standard deviation of each quantity, with keys like `step_time_mean`."""
         values = {}
-        for quantity in get_args(Quantity):
+        for quantity in _QUANTITIES:
             statistics = self.statistics(quantity)
             values[f"{quantity}_mean"] = statistics.mean if statistics else None
             values[f"{quantity}_std"] = statistics.std if statistics else None
@@ -147,12 +160,12 @@ class RunGroup:
 
 def format_time_to_target(runs: Sequence[RunResult]) -> str | None:
     """Return the time to target of one or more seeds for a table, or None if one has none. A bound starts with "<"."""
-    times = [run.time_to_target for run in runs if run.time_to_target is not None]
+    times = [run.timing.time_to_target for run in runs if run.timing.time_to_target is not None]
     if len(times) < len(runs):
         return None
     std = stdev(times) if len(times) > 1 else None
     text = format_mean_and_std(fmean(times), std, format_table_time)
-    if any(run.meets_target_at_once for run in runs):
+    if any(run.quality.meets_target_at_once for run in runs):
         return f"<{text}"
     return text
 
@@ -163,12 +176,12 @@ def describe_time_to_target(runs: Sequence[RunResult]) -> str:
     time = format_time_to_target(runs)
     if time and (trial.succeeded or len(runs) == 1):
         return time
-    num_reached = sum(run.time_to_target is not None for run in runs)
+    num_reached = sum(run.timing.time_to_target is not None for run in runs)
     if num_reached:
         return f"only {num_reached} of {len(runs)} seeds"
     if not trial.succeeded:
         return "not reached"
-    if runs[0].training_time is None:  # one worker's step was only timed
+    if runs[0].timing.training_time is None:  # one worker's step was only timed
         return "-"
     return f"more than {format_table_time(trial.least_time_to_target)}"
 
@@ -177,7 +190,9 @@ def group_runs(runs: Sequence[RunResult]) -> list[RunGroup]:
     """Group the comparable runs, in order of first appearance."""
     groups: dict[tuple[str, ...], list[RunResult]] = {}
     for run in runs:
-        groups.setdefault((run.subject, run.cluster, run.engine, _describe_target(run)), []).append(run)
+        groups.setdefault((run.setup.subject, run.setup.cluster, run.setup.engine, _describe_target(run)), []).append(
+            run
+        )
     varies = [len(set(values)) > 1 for values in zip(*groups, strict=True)]
     titled = []
     for key, members in groups.items():
@@ -188,10 +203,10 @@ def group_runs(runs: Sequence[RunResult]) -> list[RunGroup]:
 
 def _describe_target(run: RunResult) -> str:
     parts = []
-    if run.target_loss is not None:
-        parts.append(f"target loss {run.target_loss}")
-    if run.target_metric is not None:
-        parts.append(f"target metric {run.target_metric}")
+    if run.setup.target_loss is not None:
+        parts.append(f"target loss {run.setup.target_loss}")
+    if run.setup.target_metric is not None:
+        parts.append(f"target metric {run.setup.target_metric}")
     return ", ".join(parts)
 
 
@@ -200,12 +215,19 @@ def tuning_searches(runs: Sequence[RunResult]) -> list[list[Trial]]:
     searches: dict[tuple[object, ...], dict[tuple[int, float | None], list[RunResult]]] = {}
     seen = Counter[tuple[object, ...]]()
     for run in runs:
-        fixed_batch = None if run.batch_varies else run.batch
-        setup = (run.subject, run.cluster, run.engine, run.strategy, run.workers, fixed_batch)
-        setting = (run.batch, run.lr_scale)
+        fixed_batch = None if run.setup.batch_varies else run.setup.batch
+        setup = (
+            run.setup.subject,
+            run.setup.cluster,
+            run.setup.engine,
+            run.setup.strategy,
+            run.setup.workers,
+            fixed_batch,
+        )
+        setting = (run.setup.batch, run.setup.lr_scale)
         # Merged folders may repeat a run. The repetition is not another seed, so it gets a trial of its own.
-        repetition = seen[setup, setting, run.seed]
-        seen[setup, setting, run.seed] += 1
+        repetition = seen[setup, setting, run.setup.seed]
+        seen[setup, setting, run.setup.seed] += 1
         runs_by_setting = searches.setdefault((setup, repetition), {})
         runs_by_setting.setdefault(setting, []).append(run)
     trials = []
@@ -261,17 +283,17 @@ def _badness(trial: Trial) -> tuple[float, ...]:
     first = trial.runs[0]
     if metric is None:
         metric_cost = math.inf
-    elif is_lower_better(first.metric_name or "", first.lower_is_better):
+    elif is_lower_better(first.quality.metric_name or "", first.setup.lower_is_better):
         metric_cost = metric.mean
     else:
         metric_cost = -metric.mean
     last_losses = []
     for run in trial.runs:
-        last_losses += list(run.losses.values())[-_NUM_LAST_LOSSES:]
+        last_losses += list(run.quality.losses.values())[-_NUM_LAST_LOSSES:]
     return (
         not trial.succeeded,
         -len(trial.runs),  # an interrupted search leaves a trial with fewer seeds
-        first.memory_shortage is not None,
+        first.memory.shortage is not None,
         time.mean if time else math.inf,
         metric_cost,
         sum(last_losses) / len(last_losses) if last_losses else math.inf,

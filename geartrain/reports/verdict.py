@@ -150,18 +150,18 @@ def rank_runs(runs: Sequence[RunResult]) -> list[Verdict]:
 
 
 def _rank_group(group: RunGroup) -> Verdict:
-    compared = [run for run in group.runs if run.strategy != ONE_WORKER] or group.runs
+    compared = [run for run in group.runs if run.setup.strategy != ONE_WORKER] or group.runs
     searches = tuning_searches(compared)
     trials = [best_trial(search) for search in searches]
     finished = [trial for trial in trials if trial.statistics("step_time")]
     reached = [trial for trial in finished if trial.statistics("time_to_target")]
-    reached_in_parallel = [trial for trial in reached if not trial.runs[0].is_single]
+    reached_in_parallel = [trial for trial in reached if not trial.runs[0].setup.is_single]
     workers = max((trial.workers for trial in reached_in_parallel or finished), default=0)
-    rivals = [trial for trial in finished if trial.workers == workers or trial.runs[0].is_single]
+    rivals = [trial for trial in finished if trial.workers == workers or trial.runs[0].setup.is_single]
     # With all learning rates and batch sizes. More workers would have been ranked had they reached the target.
     contenders = []
     for search in tuning_searches(group.runs):
-        contenders += [trial for trial in search if trial.workers >= workers or trial.runs[0].is_single]
+        contenders += [trial for trial in search if trial.workers >= workers or trial.runs[0].setup.is_single]
 
     if not finished:
         answer = _Answer("not checked", "No run finished, so there is nothing to compare")
@@ -191,15 +191,15 @@ def _rank_group(group: RunGroup) -> Verdict:
     alone = next((trial for trial in trials if trial.workers == 1 and trial in rivals), one_worker)
     payoff = _Payoff()
     if alone and answer.ranking and workers > 1:
-        if alone.runs[0].memory_shortage:
+        if alone.runs[0].memory.shortage:
             payoff = _Payoff(sentence="One worker alone would run out of memory")
             one_worker = None
         elif reached:
             payoff = _payoff_by_time_to_target(alone, answer.ranking, contenders, workers)
-        elif not first.has_target:
+        elif not first.setup.has_target:
             payoff = _payoff_by_step_time(alone, answer.ranking, workers)
 
-    if first.has_clients and not payoff.pays:  # they cannot hand their data to one worker, even if it is faster
+    if first.setup.has_clients and not payoff.pays:  # they cannot hand their data to one worker, even if it is faster
         payoff = _Payoff(speedup=payoff.speedup)
     if payoff.pays is False:
         reasons.insert(0, headline.replace(" wins", " is the best strategy"))
@@ -208,7 +208,7 @@ def _rank_group(group: RunGroup) -> Verdict:
         reasons.insert(0, f"{payoff.sentence}.")
 
     cut_short = answer.cut_short
-    if finished and first.has_target and not reached:
+    if finished and first.setup.has_target and not reached:
         reasons.insert(0, headline)
         missed = _judge_missed_target(finished, searches)
         outcome = missed.outcome
@@ -230,12 +230,12 @@ def _rank_group(group: RunGroup) -> Verdict:
         if trained_alone:
             warnings += _trial_warnings(best_trial(trained_alone), trained_alone)
     warnings += _run_warnings(trials)
-    if any(TRAINING_SET_LOSS in run.metrics for run in group.runs):
+    if any(TRAINING_SET_LOSS in run.quality.metrics for run in group.runs):
         warnings.append("The target loss is measured on training samples. Give the task eval_data.")
     out_of_memory = []
     for trial in trials:
-        if trial.runs[0].memory_shortage:
-            out_of_memory.append(f"{trial.description}: {trial.runs[0].memory_shortage}")
+        if trial.runs[0].memory.shortage:
+            out_of_memory.append(f"{trial.description}: {trial.runs[0].memory.shortage}")
     return Verdict(
         outcome=outcome,
         winner=ranked[0] if outcome == "winner" else None,
@@ -244,9 +244,9 @@ def _rank_group(group: RunGroup) -> Verdict:
         headline=headline,
         reasons=tuple(reasons),
         scope=Scope(
-            subject=first.subject,
-            cluster=first.cluster,
-            engine=first.engine,
+            subject=first.setup.subject,
+            cluster=first.setup.cluster,
+            engine=first.setup.engine,
             workers=workers,
             basis="time to target" if reached else "step time",
             ranked=ranked,
@@ -273,7 +273,7 @@ def _one_worker(ranking: Sequence[Trial], contenders: Sequence[Trial], *, by_tar
     if not ranking or any(trial.workers == 1 for trial in ranking):
         return None
     reference = next((trial for trial in ranking if trial.runs[0].is_exact), ranking[0])
-    if reference.runs[0].is_own_baseline:  # another strategy's baseline does other work than the best one
+    if reference.runs[0].setup.is_own_baseline:  # another strategy's baseline does other work than the best one
         reference = ranking[0]
     if by_target:
         # Only an exact strategy tells how many steps one worker needs, and only for its own batch size.
@@ -291,20 +291,18 @@ def _extrapolate_one_worker(reference: Trial) -> Trial | None:
         if run.baseline is None or run.efficiency is None:
             return None
         time = None
-        if run.restarts and run.steps_to_target:  # one worker is timed without faults
-            time = run.steps_to_target * run.baseline.step_time
-        elif run.time_to_target is not None:
-            time = run.time_to_target * run.workers * run.efficiency
+        if run.restarts and run.quality.steps_to_target:  # one worker is timed without faults
+            time = run.quality.steps_to_target * run.baseline.step_time
+        elif run.timing.time_to_target is not None:
+            time = run.timing.time_to_target * run.setup.workers * run.efficiency
         setup = run.setup.model_copy(update={"strategy": ONE_WORKER, "workers": 1, "injects_faults": False})
-        alone = RunResult.of(setup, steps=run.steps, evaluations=run.evaluations, steps_to_target=run.steps_to_target)
+        alone = RunResult(setup=setup, steps=run.steps).with_quality(
+            evaluations=run.quality.evaluations, steps_to_target=run.quality.steps_to_target
+        )
         runs.append(
-            alone.replace(
-                step_time=run.baseline.step_time,
-                compute=run.baseline.step_time,
-                samples_per_step=run.baseline_samples,
-                time_to_target=time,
-                memory_shortage=None if run.baseline.fits else "out of memory",
-            )
+            alone.with_timing(step_time=run.baseline.step_time, compute=run.baseline.step_time, time_to_target=time)
+            .with_setup(samples_per_step=run.setup.baseline_samples)
+            .with_memory(shortage=None if run.baseline.fits else "out of memory")
         )
     return Trial(tuple(runs))
 
@@ -367,14 +365,16 @@ def _ratio(seconds: float, other_seconds: float) -> float:
 def _learn_differently(trials: Sequence[Trial]) -> bool:
     """Return whether a step of one trial may achieve less than a step of another."""
     runs = [trial.runs[0] for trial in trials]
-    if len({run.samples_per_step for run in runs}) > 1:
+    if len({run.setup.samples_per_step for run in runs}) > 1:
         return True
-    return len({run.strategy for run in runs}) > 1 and not all(run.is_exact for trial in trials for run in trial.runs)
+    return len({run.setup.strategy for run in runs}) > 1 and not all(
+        run.is_exact for trial in trials for run in trial.runs
+    )
 
 
 def _has_timing_noise(trial: Trial) -> bool:
     """Return whether a real clock timed the trial, so that repeating it with the same seed gives other times."""
-    return trial.runs[0].engine in ("real", "emulated")
+    return trial.runs[0].setup.engine in ("real", "emulated")
 
 
 def _describe_single_measurement() -> str:
@@ -399,10 +399,10 @@ def _judge_missed_target(trials: Sequence[Trial], searches: Sequence[Sequence[Tr
     """Return the answer if none of the finished `trials`, the best of their `searches`, reaches the target."""
     first = trials[0].runs[0]
     values: dict[str, list[float | None]] = {}
-    if first.target_loss is not None:
-        values["loss"] = [run.evaluation_loss for trial in trials for run in trial.runs]
-    if first.target_metric is not None:
-        values[first.metric_name] = [run.metric for trial in trials for run in trial.runs]
+    if first.setup.target_loss is not None:
+        values["loss"] = [run.quality.evaluation_loss for trial in trials for run in trial.runs]
+    if first.setup.target_metric is not None:
+        values[first.quality.metric_name] = [run.quality.metric for trial in trials for run in trial.runs]
     for name, results in values.items():
         if all(result is not None and math.isnan(result) for result in results):
             headline = f"The target cannot be judged: {name} is NaN on an evaluation batch in every run"
@@ -418,7 +418,7 @@ def _judge_missed_target(trials: Sequence[Trial], searches: Sequence[Sequence[Tr
         cut = describe_cut(cut_short[0], f"while others had {format_time(seconds)}")
         return _Answer("not checked", f"No strategy has reached the target yet, but {cut}", cut_short=cut_short)
     advice = f"raise {Option('steps')}"
-    if first.schedule_steps is not None and first.given_steps >= first.schedule_steps:
+    if first.setup.schedule_steps is not None and first.setup.given_steps >= first.setup.schedule_steps:
         advice = "lengthen the task's learning-rate schedule"
     return _Answer("no winner", f"No strategy reaches the target in every run; {advice}, or ease the target")
 
@@ -473,14 +473,14 @@ def _judge_lead(best: Trial, others: Sequence[Trial], unfinished_searches: Colle
     reaches = f"reaches the target {_describe_time_to_target(best)}"
     for trial in (best, *others):
         # The clock continues from a checkpoint of other workers, but their log does not.
-        if any(run.resumed_from and 1 not in run.loss_times for run in trial.runs):
+        if any(run.resumed_from and 1 not in run.timing.loss_times for run in trial.runs):
             return "not checked", (
                 f"{best.strategy} {reaches}, but {trial.strategy} was resumed, and has no times for its first steps "
                 f"with {format_workers(trial.workers)}; compare from the start"
             )
     if not others:
         return "not checked", f"{best.strategy} {reaches}"
-    if best.runs[0].memory_shortage:
+    if best.runs[0].memory.shortage:
         return "no winner", f"{best.strategy} {reaches}, but does not fit in memory"
     if not all(run.covers_period for run in best.runs):
         return "not checked", f"{best.strategy} {reaches}, but within its first period; set a harder target"
@@ -540,11 +540,11 @@ def _describe_early_target(trial: Trial) -> str:
 
 def _time_of_next_synchronization(run: RunResult) -> float:
     """Return the time to target, extended to a whole period: only then does a periodic strategy have a new model."""
-    assert run.time_to_target is not None, "only runs that reach the target have such a model"
-    if run.steps_per_period == 1 or not run.steps_to_target or run.steps_to_target >= run.steps:
-        return run.time_to_target
-    steps = math.ceil(run.steps_to_target / run.steps_per_period) * run.steps_per_period
-    return run.time_to_target * min(steps, run.steps) / run.steps_to_target
+    assert run.timing.time_to_target is not None, "only runs that reach the target have such a model"
+    if run.setup.steps_per_period == 1 or not run.quality.steps_to_target or run.quality.steps_to_target >= run.steps:
+        return run.timing.time_to_target
+    steps = math.ceil(run.quality.steps_to_target / run.setup.steps_per_period) * run.setup.steps_per_period
+    return run.timing.time_to_target * min(steps, run.steps) / run.quality.steps_to_target
 
 
 def _differ_only_in_speed(best: Trial, other: Trial) -> bool:
@@ -555,14 +555,16 @@ def _differ_only_in_speed(best: Trial, other: Trial) -> bool:
     """
     if _learn_differently([best, other]):
         return False
-    if [run.seed for run in best.runs] != [run.seed for run in other.runs]:
+    if [run.setup.seed for run in best.runs] != [run.setup.seed for run in other.runs]:
         return False
     for run, rival in zip(best.runs, other.runs, strict=True):
-        if run.time_to_target is None or not run.steps_to_target:
+        if run.timing.time_to_target is None or not run.quality.steps_to_target:
             continue
         time = rival.least_time_to_target
-        time_without_luck = run.time_to_target * (rival.steps_to_target or rival.steps) / run.steps_to_target
-        if is_tie(time_without_luck, time) and not is_tie(run.time_to_target, time):
+        time_without_luck = (
+            run.timing.time_to_target * (rival.quality.steps_to_target or rival.steps) / run.quality.steps_to_target
+        )
+        if is_tie(time_without_luck, time) and not is_tie(run.timing.time_to_target, time):
             return False
     return True
 
@@ -586,7 +588,7 @@ def _leads(best: Trial, other: Trial) -> bool:
 
 
 def _leads_with_every_seed(best: Trial, other: Trial) -> bool:
-    if [run.seed for run in best.runs] != [run.seed for run in other.runs]:
+    if [run.setup.seed for run in best.runs] != [run.setup.seed for run in other.runs]:
         return False
     pairs = zip(_least_times_to_target(best), _least_times_to_target(other), strict=True)
     return not any(is_tie(*pair) for pair in pairs)
@@ -597,7 +599,7 @@ def _leads_with_every_seed(best: Trial, other: Trial) -> bool:
 
 def _time_per_sample(run: RunResult) -> float:
     """Return the seconds per sample. They order runs as the step time does, and also those with different batches."""
-    return (run.step_time or 0.0) / max(run.samples_per_timed_step, 1)
+    return (run.timing.step_time or 0.0) / max(run.samples_per_timed_step, 1)
 
 
 def _has_equal_steps(best: RunResult, other: RunResult) -> bool:
@@ -625,9 +627,9 @@ def _doubt_about_learning(best: Trial, other: Trial) -> str | None:
     # A lower training loss need not be better: a contrastive one falls with the size of a micro-batch.
     means = []
     for trial in (best, other):
-        if not all(run.losses for run in trial.runs):
+        if not all(run.quality.losses for run in trial.runs):
             return None
-        means.append(fmean(fmean(run.losses.values()) for run in trial.runs))
+        means.append(fmean(fmean(run.quality.losses.values()) for run in trial.runs))
     if is_tie(min(means), max(means)):
         return None
     return f"its training loss differs from that of {other.strategy}, so either may learn less"
@@ -655,7 +657,7 @@ def _doubt_about_restarts(best: Trial, others: Sequence[Trial]) -> str | None:
         return None
 
     def training_time(trial: Trial) -> float:
-        return fmean(run.training_time or 0.0 for run in trial.runs)
+        return fmean(run.timing.training_time or 0.0 for run in trial.runs)
 
     soonest = min(others, key=training_time)
     if not is_tie(training_time(best), training_time(soonest)):
@@ -673,19 +675,19 @@ def _rank_by_step_time(rivals: Sequence[Trial]) -> _Answer:
         return _Answer("not checked", f"No strategy ran long enough to be timed; raise {Option('steps')}")
     ranking = sorted(timed, key=lambda trial: _time_per_sample(trial.mean_run()))
     fastest, *others = (trial.mean_run() for trial in ranking)
-    per_step = f"{format_time(fastest.step_time or 0.0)} per step"
+    per_step = f"{format_time(fastest.timing.step_time or 0.0)} per step"
     if not others:
-        return _Answer("not checked", f"{fastest.strategy} takes {per_step}", ranking=ranking)
+        return _Answer("not checked", f"{fastest.setup.strategy} takes {per_step}", ranking=ranking)
 
     doubt = _doubt_about_restarts(ranking[0], ranking[1:])
     if doubt is not None:
-        return _Answer("not checked", f"{fastest.strategy} takes {per_step}, but {doubt}", ranking=ranking)
+        return _Answer("not checked", f"{fastest.setup.strategy} takes {per_step}, but {doubt}", ranking=ranking)
 
     tied = [run for run in others if _has_equal_steps(fastest, run)]
     outcome: Outcome
     if _learn_differently(rivals):
         outcome = "not checked"
-    elif tied or fastest.memory_shortage or fastest.has_target:
+    elif tied or fastest.memory.shortage or fastest.setup.has_target:
         outcome = "no winner"
     else:
         outcome = "winner"
@@ -695,59 +697,61 @@ def _rank_by_step_time(rivals: Sequence[Trial]) -> _Answer:
         return _Answer(outcome, f"{subject} take about {per_step}", ranking=ranking)
     reasons = [_describe_speedup(fastest, others[len(tied)])]
     if tied:
-        reasons.append(f"About as fast: {', '.join(run.strategy for run in tied)}.")
-    if not _learn_differently(rivals) and not fastest.has_target:
+        reasons.append(f"About as fast: {', '.join(run.setup.strategy for run in tied)}.")
+    if not _learn_differently(rivals) and not fastest.setup.has_target:
         beaten = ranking[1 + len(tied) :]
         doubt = _doubt_about_step_time(ranking[0], beaten)
         if doubt is not None:
-            return _Answer("not checked", f"{fastest.strategy} takes {per_step}, but {doubt}", ranking=ranking)
+            return _Answer("not checked", f"{fastest.setup.strategy} takes {per_step}, but {doubt}", ranking=ranking)
     verb = "wins" if outcome == "winner" else "is fastest"
-    return _Answer(outcome, f"{fastest.strategy} {verb} with {per_step}", reasons, ranking)
+    return _Answer(outcome, f"{fastest.setup.strategy} {verb} with {per_step}", reasons, ranking)
 
 
 def _describe_faster_setting(best: Trial, trials: Sequence[Trial]) -> list[str]:
     """Return a sentence if a trial with fewer workers is faster than the `best` of the ranked ones."""
     ranked = best.mean_run()
     runs = [trial.mean_run() for trial in trials]
-    usable = [run for run in runs if run.step_time and run.covers_period and not run.memory_shortage]
+    usable = [run for run in runs if run.timing.step_time and run.covers_period and not run.memory.shortage]
     fastest = min(usable, key=_time_per_sample, default=ranked)
     if _has_equal_steps(fastest, ranked):
         return []
     ratio = format_number(_time_per_sample(ranked) / _time_per_sample(fastest), 2)
-    workers = format_workers(fastest.workers)
-    return [f"With {workers}, {fastest.strategy} processes {ratio} times as many samples per second."]
+    workers = format_workers(fastest.setup.workers)
+    return [f"With {workers}, {fastest.setup.strategy} processes {ratio} times as many samples per second."]
 
 
 def _describe_speedup(fast: RunResult, slow: RunResult) -> str:
-    if not fast.step_time:
-        return f"{slow.strategy} takes {format_time(slow.step_time or 0.0)}."
+    if not fast.timing.step_time:
+        return f"{slow.setup.strategy} takes {format_time(slow.timing.step_time or 0.0)}."
     ratio = format_number(_time_per_sample(slow) / _time_per_sample(fast), 2)
     if fast.samples_per_timed_step != slow.samples_per_timed_step:
-        return f"It processes {ratio} times as many samples per second as {slow.strategy}."
-    return f"It is {ratio} times as fast as {slow.strategy}: {_explain_speedup(fast, slow)}."
+        return f"It processes {ratio} times as many samples per second as {slow.setup.strategy}."
+    return f"It is {ratio} times as fast as {slow.setup.strategy}: {_explain_speedup(fast, slow)}."
 
 
 def _explain_speedup(fast: RunResult, slow: RunResult) -> str:
     """Describe the largest contributor to the difference in step time."""
-    extra_compute = slow.compute - fast.compute
-    extra_exposed = slow.exposed_communication - fast.exposed_communication
-    extra_wait = slow.wait - fast.wait
+    extra_compute = slow.timing.compute - fast.timing.compute
+    extra_exposed = slow.timing.exposed_communication - fast.timing.exposed_communication
+    extra_wait = slow.timing.wait - fast.timing.wait
     if extra_compute >= max(extra_exposed, extra_wait):
-        return f"it computes {format_time(fast.compute)} per step instead of {format_time(slow.compute)}"
+        return f"it computes {format_time(fast.timing.compute)} per step instead of {format_time(slow.timing.compute)}"
     if extra_wait > extra_exposed:
-        return f"it waits {format_table_time(fast.wait)} per step instead of {format_table_time(slow.wait)}"
-    if not is_tie(fast.max_bytes_sent, slow.max_bytes_sent):
         return (
-            f"its busiest rank sends {format_size(fast.max_bytes_sent)} "
-            f"per step instead of {format_size(slow.max_bytes_sent)}"
+            f"it waits {format_table_time(fast.timing.wait)} per step instead of {format_table_time(slow.timing.wait)}"
         )
-    if fast.hidden_communication - slow.hidden_communication > extra_exposed / 2:
-        return f"it hides {format_time(fast.hidden_communication)} of communication behind compute"
-    if not is_tie(fast.messages, slow.messages):
-        return f"a worker sends {fast.messages:.4g} message(s) per step instead of {slow.messages:.4g}"
+    if not is_tie(fast.traffic.max_bytes_sent, slow.traffic.max_bytes_sent):
+        return (
+            f"its busiest rank sends {format_size(fast.traffic.max_bytes_sent)} "
+            f"per step instead of {format_size(slow.traffic.max_bytes_sent)}"
+        )
+    if fast.timing.hidden_communication - slow.timing.hidden_communication > extra_exposed / 2:
+        return f"it hides {format_time(fast.timing.hidden_communication)} of communication behind compute"
+    if not is_tie(fast.traffic.messages, slow.traffic.messages):
+        return f"a worker sends {fast.traffic.messages:.4g} message(s) per step instead of {slow.traffic.messages:.4g}"
     return (
-        f"it waits {format_time(fast.exposed_communication)} per step for communication instead of "
-        f"{format_time(slow.exposed_communication)}"
+        f"it waits {format_time(fast.timing.exposed_communication)} per step for communication instead of "
+        f"{format_time(slow.timing.exposed_communication)}"
     )
 
 
@@ -778,12 +782,12 @@ def _trial_warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
     run = trial.runs[0]
     warnings = []
     if not all(seed.covers_period for seed in trial.runs):
-        reason = f"the timed steps do not cover its period of {run.steps_per_period} steps"
-        if run.steps <= run.warmup_steps:
+        reason = f"the timed steps do not cover its period of {run.setup.steps_per_period} steps"
+        if run.steps <= run.setup.warmup_steps:
             reason = "only its warm-up was timed"
         warnings.append(
             f"{reason}, so its step time and traffic are not representative; train for "
-            f"{run.warmup_steps + run.steps_per_period} steps or more"
+            f"{run.setup.warmup_steps + run.setup.steps_per_period} steps or more"
         )
     if run.exact_as is not None:
         warnings.append(f"as {run.exact_as}, it is exact training and learns as ddp does")
@@ -797,10 +801,14 @@ def _trial_warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
     if trial.statistics("time_to_target"):
         for other in cut_short_before(search, _time_to_target(trial).mean)[:1]:
             warnings.append(f"its best setting is not known: {describe_cut(other, 'and might still be faster')}")
-    if run.target_metric is None and run.time_to_target is None and _maximized_metric_rises_with_loss(search):
+    if (
+        run.setup.target_metric is None
+        and run.timing.time_to_target is None
+        and _maximized_metric_rises_with_loss(search)
+    ):
         warnings.append(
-            f"its learning rate was chosen for the highest {run.metric_name}, which rises with the loss; if lower is "
-            f"better, add lower_is_better=[{run.metric_name!r}] to the task"
+            f"its learning rate was chosen for the highest {run.quality.metric_name}, which rises with the loss; if lower is "
+            f"better, add lower_is_better=[{run.quality.metric_name!r}] to the task"
         )
     return [f"{trial.strategy}: {warning}" for warning in warnings]
 
@@ -813,7 +821,7 @@ def _maximized_metric_rises_with_loss(search: Sequence[Trial]) -> bool:
         run = trial.runs[0]
         metric = trial.statistics("metric")
         loss = trial.statistics("evaluation_loss")
-        if metric and loss and not is_lower_better(run.metric_name, run.lower_is_better):
+        if metric and loss and not is_lower_better(run.quality.metric_name, run.setup.lower_is_better):
             metrics.append(metric.mean)
             losses.append(loss.mean)
     return len(set(metrics)) > 1 and covariance(metrics, losses) > 0

@@ -144,7 +144,7 @@ class RunCallbacks:
     def _tracked_name(self, result: RunResult) -> str:
         options = self._options
         if options.out is None:
-            return f"{options.name or result.task}--{time.strftime('%Y%m%d-%H%M%S')}"
+            return f"{options.name or result.setup.task}--{time.strftime('%Y%m%d-%H%M%S')}"
         folder = options.out.absolute()
         return f"{folder.parent.name}/{folder.name}" if options.name else folder.name
 

@@ -213,8 +213,8 @@ def evaluate_record(
     breakdown = compute_run_time_breakdown(traced)
     result = with_measurements(result, traced, breakdown)
     if run.strategy.requirements.dynamic_batch_size:
-        samples = mean_step_samples(traced, breakdown, result.warmup_steps, result.steps_per_period)
-        result = result.replace(measured_samples=samples)
+        samples = mean_step_samples(traced, breakdown, result.setup.warmup_steps, result.setup.steps_per_period)
+        result = result.with_timing(measured_samples=samples)
     if traced is not record:
         result = with_untraced_steps(result, record)
     for worker_result in record.results:
@@ -229,7 +229,7 @@ def evaluate_record(
             replica_metrics.update(worker_result.replica_metrics)
             client_metrics.update(worker_result.client_metrics)
             own_model_metrics.update(worker_result.own_model_metrics)
-    result = result.replace(
+    result = result.with_quality(
         replica_metrics=dict(sorted(replica_metrics.items())),
         client_metrics=client_metrics,
         client_replica_metrics=dict(sorted(own_model_metrics.items())),
@@ -243,26 +243,20 @@ def initial_result(
     setup: RunSetup, run: Run, options: RunOptions, preflight: Preflight, prepared: PreparedRun
 ) -> RunResult:
     """Return the result as it stands before the first step, with the history up to the checkpoint of a resumed run."""
-    result = RunResult.of(setup, notes=(*preflight.notes, *prepared.notes), versions=software_versions())
+    result = RunResult(setup=setup, notes=(*preflight.notes, *prepared.notes), versions=software_versions())
     if prepared.choice is not None:
         strategy = prepared.trainer.strategy
-        result = result.replace(
-            chosen=str(strategy),
-            choice=prepared.choice.lines(),
-            effect=strategy.effect,
-            steps_per_period=strategy.steps_per_period,
-        )
+        result = result.replace(chosen=str(strategy), choice=prepared.choice.lines())
+        result = result.with_setup(effect=strategy.effect, steps_per_period=strategy.steps_per_period)
     result = result.with_warnings(preflight.warnings)
     if preflight.start is None or options.out is None or not preflight.disks.is_leader(current_launch(run.engine).rank):
         return result
     history, history_notes = recover_history(options.out, preflight.start)
-    return result.replace(
-        steps=preflight.start.step,
-        resumed_from=preflight.start.step,
-        losses=history.losses,
-        evaluations=history.evaluations,
-        strategy_metrics=history.strategy_metrics,
-        notes=(*result.notes, *history_notes),
+    result = result.replace(
+        steps=preflight.start.step, resumed_from=preflight.start.step, notes=(*result.notes, *history_notes)
+    )
+    return result.with_quality(
+        losses=history.losses, evaluations=history.evaluations, strategy_metrics=history.strategy_metrics
     )
 
 
@@ -353,18 +347,16 @@ def _pace_notes(record: RunRecord, run: Run) -> list[str]:
 
 def with_worker_result(result: RunResult, worker: WorkerResult) -> RunResult:
     """Add the evaluations and the time to target that the evaluating worker returned."""
-    evaluations = result.evaluations | {step + 1: metrics for step, metrics in worker.evaluations}
-    result = result.replace(metrics=worker.metrics, evaluations=evaluations, notes=(*result.notes, *worker.notes))
+    evaluations = result.quality.evaluations | {step + 1: metrics for step, metrics in worker.evaluations}
+    result = result.with_quality(metrics=worker.metrics, evaluations=evaluations)
+    result = result.replace(notes=(*result.notes, *worker.notes))
     result = result.with_warnings(worker.warnings)
     reached = worker.reached
     if reached is None:
         return result
     # The workers stop at least one step after the target, so the final model may miss it again.
-    return result.replace(
-        metrics=evaluations[reached.evaluated_step + 1],
-        time_to_target=reached.time,
-        steps_to_target=reached.steps,
-    )
+    result = result.with_quality(metrics=evaluations[reached.evaluated_step + 1], steps_to_target=reached.steps)
+    return result.with_timing(time_to_target=reached.time)
 
 
 def keep_model(result: RunResult, trainer: Trainer, options: RunOptions, folder: Path) -> RunResult:
@@ -381,8 +373,8 @@ def with_models(result: RunResult, task: Task, options: RunOptions, folder: Path
         return result.with_model(untrained).with_best_model(untrained)
     if folder is None or not options.keep_model:
         return result
-    if result.best_step is not None:
-        best = checkpoint_path(folder / CHECKPOINT_DIR, result.best_step)
+    if result.quality.best_step is not None:
+        best = checkpoint_path(folder / CHECKPOINT_DIR, result.quality.best_step)
         result = result.with_best_model(SavedModel(task, options.seed, best, in_memory=False))
     return result.with_model(SavedModel(task, options.seed, folder / WEIGHTS_DIR, in_memory=options.out is None))
 
@@ -397,12 +389,12 @@ def convert_weights(trainer: Trainer, source: Path, target: Path | None, result:
         model = trainer.task.build_model(trainer.seed)
         warnings: list[str] = []
         if result is not None:
-            warnings += loss_warnings(result.losses, result.evaluation_loss)
+            warnings += loss_warnings(result.quality.losses, result.quality.evaluation_loss)
             try:
                 if not trainer.strategy.freezes_weights:
                     warnings += unchanged_weight_warnings(trainer.task, model, weights)
                 if not warnings:
-                    warnings += no_improvement_warnings(trainer.task, model, weights, result.losses)
+                    warnings += no_improvement_warnings(trainer.task, model, weights, result.quality.losses)
                 warnings += untied_weight_warnings(model, weights)
             except Exception as error:  # the model has yet to be saved
                 warnings.append(f"whether the model has learned was not checked: {type(error).__name__}: {error}")
@@ -425,18 +417,20 @@ def _keep_best_model(result: RunResult, trainer: Trainer, options: RunOptions, f
             notes=(*result.notes, f"no evaluation gave a finite {options.keep_best}, so none is best")
         )
     convert_weights(trainer, best.path, folder / BEST_MODEL_DIR)
-    return result.replace(
+    result = result.with_quality(
         best_step=best.step,
         best_metric=options.keep_best,
-        evaluations=result.evaluations | {best.step: result.evaluations.get(best.step, best.metrics)},
-        notes=(*result.notes, *_better_model_notes(result, trainer, options.keep_best, best.metrics)),
+        evaluations=result.quality.evaluations | {best.step: result.quality.evaluations.get(best.step, best.metrics)},
     )
+    return result.replace(notes=(*result.notes, *_better_model_notes(result, trainer, options.keep_best, best.metrics)))
 
 
 def _better_model_notes(result: RunResult, trainer: Trainer, metric: str, best: dict[str, float]) -> list[str]:
     """Return a note if an evaluation beat the best checkpoint, such as one from before `keep_best` chose `metric`."""
-    models = {f"that of step {step}, which was not kept,": values for step, values in result.evaluations.items()}
-    models["the final model"] = result.metrics  # diverging replicas are averaged after the last checkpoint
+    models = {
+        f"that of step {step}, which was not kept,": values for step, values in result.quality.evaluations.items()
+    }
+    models["the final model"] = result.quality.metrics  # diverging replicas are averaged after the last checkpoint
     best_value = best[metric]
     notes = []
     for model, values in models.items():

@@ -21,28 +21,30 @@ def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakd
     """Add the losses, times and traffic in `record`, which may be that of a failed run, to `result`."""
     summary = summarise(record, breakdown)
     finished = list(breakdown.finished_steps())
-    result = result.replace(
-        steps=finished[-1] + 1 if finished else result.steps,  # the log of a resumed run may lack the earlier steps
-        losses=result.losses | global_losses(record.logs),
-        loss_times=_loss_times(record.logs),
-        cumulative_bytes=_cumulative_bytes(record, breakdown),
-        strategy_metrics=mean_strategy_metrics(record.logs, result.strategy_metrics),
-        training_time=_training_time(record.logs),
+    steps = finished[-1] + 1 if finished else result.steps  # the log of a resumed run may lack the earlier steps
+    result = result.replace(steps=steps, restarts=to_jsonable(record.restarts))
+    result = result.with_quality(
+        losses=result.quality.losses | global_losses(record.logs),
+        strategy_metrics=mean_strategy_metrics(record.logs, result.quality.strategy_metrics),
+    )
+    result = result.with_timing(
+        loss_times=_loss_times(record.logs), training_time=_training_time(record.logs), virtual=record.virtual
+    )
+    result = result.with_traffic(
+        cumulative_bytes=_cumulative_bytes(record, breakdown), link_bytes=record.link_bytes, emulation=record.emulation
+    )
+    result = result.with_nodes(
         lost_workers=record.lost,
         events=to_jsonable(record.incidents),
-        restarts=to_jsonable(record.restarts),
-        virtual=record.virtual,
         ranks=summary["ranks"],
         slowest_rank=summary["sentence"],
         waits=[(rank, other, seconds) for (rank, other), seconds in sorted_wait_times(breakdown)],
-        link_bytes=record.link_bytes,
         counts={log.rank: log.counts for log in record.logs if log.counts},
-        emulation=record.emulation,
     )
-    mean = mean_step_statistics(breakdown, result.warmup_steps, result.steps_per_period)
+    mean = mean_step_statistics(breakdown, result.setup.warmup_steps, result.setup.steps_per_period)
     if mean is None:
         return result
-    return result.replace(
+    result = result.with_timing(
         timed_steps=mean.steps,
         step_time=mean.step_time,
         compute=mean.compute,
@@ -52,9 +54,11 @@ def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakd
         codec=mean.codec,
         communication=mean.communication,
         hidden_communication=mean.hidden_communication,
+    )
+    return result.with_traffic(
         bytes_sent_per_rank=mean.bytes_sent,
         messages=mean.messages,
-        max_bytes_sent=busiest_rank_bytes(record, breakdown, result.warmup_steps, result.steps_per_period),
+        max_bytes_sent=busiest_rank_bytes(record, breakdown, result.setup.warmup_steps, result.setup.steps_per_period),
     )
 
 
@@ -65,14 +69,12 @@ def with_untraced_steps(result: RunResult, record: RunRecord) -> RunResult:
         "step times, waits and the ranks' traffic describe the run up to there, and the losses all of it"
     )
     finished = [entry.step + 1 for entry in _worker_steps(record.logs) if entry.end >= entry.begin]
-    return result.replace(
-        steps=max(finished, default=result.steps),
-        losses=result.losses | global_losses(record.logs),
-        loss_times=_loss_times(record.logs),
-        strategy_metrics=mean_strategy_metrics(record.logs, result.strategy_metrics),
-        training_time=_training_time(record.logs),
-        notes=(*result.notes, note),
+    result = result.replace(steps=max(finished, default=result.steps), notes=(*result.notes, note))
+    result = result.with_quality(
+        losses=result.quality.losses | global_losses(record.logs),
+        strategy_metrics=mean_strategy_metrics(record.logs, result.quality.strategy_metrics),
     )
+    return result.with_timing(loss_times=_loss_times(record.logs), training_time=_training_time(record.logs))
 
 
 def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
@@ -116,7 +118,7 @@ def empty_step_warnings(logs: Sequence[RankLog]) -> list[str]:
 
 
 def mean_strategy_metrics(logs: Sequence[RankLog], earlier: dict[str, dict[int, float]]) -> dict[str, dict[int, float]]:
-    """Return the `earlier` `RunResult.strategy_metrics` with those in `logs` that are finite numbers."""
+    """Return the `earlier` `RunResult.quality.strategy_metrics` with those in `logs` that are finite numbers."""
     values: dict[str, dict[int, list[float]]] = {}
     for log in logs:
         if log.role != "worker":
@@ -153,7 +155,7 @@ def _worker_steps(logs: Sequence[RankLog]) -> list[StepLogEntry]:
 
 
 def _loss_times(logs: Sequence[RankLog]) -> dict[int, float]:
-    """Return `RunResult.loss_times`. Like the time to target, they leave out the pauses."""
+    """Return `RunResult.timing.loss_times`. Like the time to target, they leave out the pauses."""
     origin = min((entry.begin for entry in _worker_steps(logs)), default=0.0)
     ends: dict[int, float] = {}
     for entry in _entries_with_loss(logs):
@@ -163,20 +165,20 @@ def _loss_times(logs: Sequence[RankLog]) -> dict[int, float]:
 
 
 def with_evaluation_times(result: RunResult, record: RunRecord) -> RunResult:
-    """Add `RunResult.evaluation_times`. If workers drift apart, they differ much from the `loss_times`."""
+    """Add `RunResult.timing.evaluation_times`. If workers drift apart, they differ much from the `loss_times`."""
     origin = min((entry.begin for entry in _worker_steps(record.logs)), default=0.0)
     times: dict[int, float] = {}
-    needs_all_workers = result.effect in ("local", "gossip")  # for the mean of their models
+    needs_all_workers = result.setup.effect in ("local", "gossip")  # for the mean of their models
     for log in reversed(record.logs):  # the lowest live worker evaluates, so its times are written last
         for entry in _worker_steps([log]):
-            if entry.step + 1 in result.evaluations and entry.end >= entry.begin:
+            if entry.step + 1 in result.quality.evaluations and entry.end >= entry.begin:
                 time = entry.end - entry.values.get("paused_seconds", 0.0) - origin
                 times[entry.step + 1] = max(time, times.get(entry.step + 1, 0.0)) if needs_all_workers else time
-    return result.replace(evaluation_times=dict(sorted(times.items())))
+    return result.with_timing(evaluation_times=dict(sorted(times.items())))
 
 
 def _cumulative_bytes(record: RunRecord, breakdown: RunBreakdown) -> dict[int, float]:
-    """Return `RunResult.cumulative_bytes`. What the workers send between steps, as for an evaluation, is left out."""
+    """Return `Traffic.cumulative_bytes`. What the workers send between steps, as for an evaluation, is left out."""
     sent = defaultdict[int, float](float)
     ends = defaultdict[int, float](float)
     for rank in breakdown.ranks:

@@ -20,7 +20,7 @@ from geartrain.training.checkpoint.files import (
     read_checkpoint_metadata,
     read_saved_logs,
 )
-from geartrain.training.results.run_result import Metric
+from geartrain.training.results.groups import Metric
 from geartrain.training.trace.run_files import MAX_RUN_FILE_BYTES, RUN_FILE, pretty_json
 
 CHECKPOINT_DIR = "checkpoints"
@@ -64,11 +64,18 @@ def describe_interruption(folder: Path | None) -> str:
 
 @dataclass(frozen=True)
 class History:
-    """Training losses and other metrics by step, under the same keys as in run.json."""
+    """Training losses and other metrics by step, under the same keys as in `Quality`."""
 
     losses: dict[int, float] = field(default_factory=dict)
     evaluations: dict[int, dict[str, Metric]] = field(default_factory=dict)
     strategy_metrics: dict[str, dict[int, float]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class _SavedHistory:
+    """The part of run.json that a resumed run needs. The history file has the same layout."""
+
+    quality: History
 
 
 def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, list[str]]:
@@ -85,7 +92,9 @@ def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, l
             continue
         try:
             content = read_json(path, "training result", ConfigurationError, MAX_RUN_FILE_BYTES)
-            saved = validate_data(History, content, repr(str(path)), "training result", ConfigurationError)
+            saved = validate_data(
+                _SavedHistory, content, repr(str(path)), "training result", ConfigurationError
+            ).quality
         except ConfigurationError as error:
             notes.append(f"{error}; it is replaced")
             continue
@@ -104,5 +113,5 @@ def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, l
     if missing > 0:
         notes.append(f"the logs in {str(start.path.parent)!r} have no valid loss for {missing} earlier step(s)")
     make_folder(history_path.parent)  # `start` may be in the folder of another run
-    write_files_atomically({history_path: pretty_json(history)})
+    write_files_atomically({history_path: pretty_json(_SavedHistory(history))})
     return history, notes

@@ -27,7 +27,7 @@ class StepMetrics:
     simulated run gives them in virtual time.
 
     Attributes:
-        step: Number of completed steps, as in the keys of `RunResult.losses`.
+        step: Number of completed steps, as in the keys of `RunResult.quality.losses`.
         loss: Mean training loss of this step's global batch.
         learning_rate: Scheduled rate of the first parameter group in this step. None if the strategy keeps the
             optimizer elsewhere, such as on a server.

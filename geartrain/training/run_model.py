@@ -57,7 +57,7 @@ class RunModel:
     """One worker's part in evaluating and saving the mean of the replicas. All workers make the same calls.
 
     Attributes:
-        replica_metrics: See `RunResult.replica_metrics`. Each step is known to at least one worker.
+        replica_metrics: See `RunResult.quality.replica_metrics`. Each step is known to at least one worker.
         client_metrics: What the run's model scores on each client's held-out data.
         own_model_metrics: The same for the final replicas that belong to a client, if they differ.
     """

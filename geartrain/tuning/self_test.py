@@ -389,7 +389,7 @@ class _FamilyTester:
             return replace(result, reason=f"{phase} did not start: {error}", details=traceback.format_exc())
         except Exception as error:
             return replace(result, outcome="failed", reason=f"{phase} failed: {error}", details=traceback.format_exc())
-        return replace(result, step_time=resumed.step_time, predicted_step_time=self._predict(strategy))
+        return replace(result, step_time=resumed.timing.step_time, predicted_step_time=self._predict(strategy))
 
     def _test_quorum(self, result: FamilyResult, folder: Path) -> FamilyResult:
         if find_spec("torchft") is None:
@@ -431,7 +431,7 @@ class _FamilyTester:
         )
 
     def _judge(self, result: FamilyResult, first: RunResult, resumed: RunResult) -> FamilyResult:
-        losses = resumed.losses | first.losses
+        losses = resumed.quality.losses | first.quality.losses
         errors = []
         for step, expected in enumerate(self._plain_loop.losses, start=1):
             errors.append(abs(losses.get(step, torch.inf) - expected) / expected)
@@ -504,7 +504,7 @@ def _run_quorum_host(
         result = train_host(batches, STEPS, lighthouses[1], "host-0")
     else:
         result = train_host(batches[_RESUME_STEP:], STEPS, lighthouses[1], "new-host")
-    return _flat_weights(result.model).tolist(), result.step_time
+    return _flat_weights(result.model).tolist(), result.timing.step_time
 
 
 def _dataset(tokens: Tensor) -> TensorDataset:

@@ -198,7 +198,7 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     assert {json.loads(line)["step"] for line in resumed_log.read_text().splitlines()} == {5, 6}
     assert after["final_loss"] == pytest.approx(before["final_loss"], rel=1e-2)
     assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == [after]
-    assert [run.workers for run in read_runs([tmp_path])] == [3]
+    assert [run.setup.workers for run in read_runs([tmp_path])] == [3]
 
 
 @pytest.mark.extended

@@ -61,11 +61,11 @@ def test_config_file_trains_like_flags_and_the_saved_one_repeats_it(tmp_path, mo
     from_file = train(capsys, "--config", "config.toml")
     flags = "--task mine.py:task --steps 6 --workers 2 --batch 8 --seed 3 --strategy local_sgd:period=2 --out b"
     from_flags = train(capsys, *flags.split(), "--engine=simulated", "--cluster=ethernet-10g")
-    assert from_file["losses"] == dict(list(from_flags["losses"].items())[:4])
+    assert from_file["quality"]["losses"] == dict(list(from_flags["quality"]["losses"].items())[:4])
 
-    assert train(capsys, "--config=a/run.toml", "--out=c")["losses"] == from_file["losses"]
+    assert train(capsys, "--config=a/run.toml", "--out=c")["quality"]["losses"] == from_file["quality"]["losses"]
     resumed = train(capsys, "--config", "a/run.toml", "--steps", "6", "--resume")
-    assert (resumed["resumed_from"], resumed["losses"]) == (4, from_flags["losses"])
+    assert (resumed["resumed_from"], resumed["quality"]["losses"]) == (4, from_flags["quality"]["losses"])
 
     saved = (tmp_path / "a" / "run.toml").read_text()
     assert run_cli(capsys, "train", "--config", "a/run.toml", "--steps", "2", "--resume")[0] == 2
@@ -76,7 +76,7 @@ def test_config_file_trains_like_flags_and_the_saved_one_repeats_it(tmp_path, mo
 def test_run_from_python_writes_a_config_for_the_command(tmp_path, capsys):
     result = gt.train("digits", strategy=gt.DiLoCo(period=2), workers=2, steps=2, out=tmp_path / "a", **SIMULATED)
     repeated = train(capsys, "--config", tmp_path / "a" / "run.toml", "--out", tmp_path / "b")
-    assert repeated["metrics"] == result.metrics
+    assert repeated["quality"]["metrics"] == result.quality.metrics
 
     gt.train(recording_task(TensorDataset(torch.ones(32, 1)), []), steps=1, out=tmp_path / "c", **SIMULATED)
     config = tomllib.loads((tmp_path / "c" / "run.toml").read_text())
@@ -140,7 +140,7 @@ def test_epochs_are_passes_over_the_data(epochs, batch, steps, is_noted):
 def test_each_of_several_tasks_has_its_own_epochs():
     tasks = {f"n{size}": recording_task(TensorDataset(torch.ones(size, 1)), []) for size in (4, 12)}
     results = gt.train_many(tasks, epochs=1, batch=4, **SIMULATED).results
-    assert {name: list(result.losses) for name, result in results.items()} == {"n4": [1], "n12": [1, 2, 3]}
+    assert {name: list(result.quality.losses) for name, result in results.items()} == {"n4": [1], "n12": [1, 2, 3]}
 
 
 class Stream(IterableDataset):

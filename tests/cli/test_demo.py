@@ -28,11 +28,11 @@ def test_demo_finds_a_clear_winner_survives_a_lost_node_and_writes_one_report(wo
     assert {"ddp", "single"} <= set(verdict.scope.ranked[1:])
 
     fault = json.loads((out / "fault" / "run.json").read_text())
-    assert list(fault["lost_workers"]) == ["3"] and not fault["restarts"]
-    assert fault["metrics"]["loss"] < 1  # guessing gives 2.3
+    assert list(fault["nodes"]["lost_workers"]) == ["3"] and not fault["restarts"]
+    assert fault["quality"]["metrics"]["loss"] < 1  # guessing gives 2.3
     assert (out / "fault" / "model" / "model.safetensors").is_file()
 
-    encoded = json.loads((out / "gear" / "run.json").read_text())["strategy_metrics"]["items_encoded"]
+    encoded = json.loads((out / "gear" / "run.json").read_text())["quality"]["strategy_metrics"]["items_encoded"]
     assert encoded["40"] < encoded["1"] / 2
 
     page = (out / "report.html").read_text()

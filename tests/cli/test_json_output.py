@@ -32,5 +32,5 @@ def test_output_of_a_task_goes_to_stderr(workdir, capfd):
     command = "train --task noisy.py:task --workers 1 --steps 2 --out run --json"
     code, out, err = run_cli(capfd, *command.split())
     assert code == 0
-    assert len(json.loads(out)["losses"]) == 2
+    assert len(json.loads(out)["quality"]["losses"]) == 2
     assert "from Python" in err and "from a library" in err

@@ -51,7 +51,7 @@ def check_url_is_like_a_folder(url, workdir):
     with pytest.raises(TaskError, match="already contains results"):
         train(url, 6)
     result = train(url, 6, resume=True)
-    assert result.resumed_from == 3 and result.losses == expected.losses
+    assert result.resumed_from == 3 and result.quality.losses == expected.quality.losses
     assert names(result.out) == names(expected.out)
     saved = load((result.model_folder / "model.safetensors").read_bytes())
     for weights in (saved, result.model.state_dict()):

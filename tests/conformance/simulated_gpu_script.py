@@ -184,7 +184,7 @@ def run_train(strategy, rank, workers, device, steps=STEPS, **options):
     result = geartrain.train(
         task, strategy=strategy, workers=workers, steps=steps, batch=BATCH, device=device, **options
     )
-    return [*result.losses.values(), *result.metrics.values()]
+    return [*result.quality.losses.values(), *result.quality.metrics.values()]
 
 
 def masked_loss(model, batch):
@@ -208,7 +208,7 @@ def run_counted(strategy, rank, workers, device):
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.02),
     )
     result = geartrain.train(task, strategy=strategy, workers=workers, steps=STEPS, batch=BATCH, device=device)
-    return [*result.losses.values(), *result.metrics.values()]
+    return [*result.quality.losses.values(), *result.quality.metrics.values()]
 
 
 def run_evaluated(strategy, rank, workers, device):
@@ -223,7 +223,7 @@ def run_evaluated(strategy, rank, workers, device):
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.02),
     )
     result = geartrain.train(task, strategy=strategy, workers=workers, steps=1, batch=BATCH, device=device)
-    return list(result.metrics.values())
+    return list(result.quality.metrics.values())
 
 
 def run_staged(strategy, rank, workers, device):

@@ -36,4 +36,6 @@ def test_defaults_learn_a_built_in_task(name, workers):
     )
     (result,) = comparison.results
     assert not result.error
-    assert result.steps_to_target, f"{result.metric_name} is {result.metric} after {result.steps} steps"
+    assert result.quality.steps_to_target, (
+        f"{result.quality.metric_name} is {result.quality.metric} after {result.steps} steps"
+    )

@@ -48,7 +48,7 @@ def test_train_returns_the_evaluated_model_and_resumes(name, tmp_path):
     gt.train(task, steps=2, **options)
     result = gt.train(task, steps=4, evaluate_every=1, resume=True, **options)
     assert result.resumed_from == 2
-    assert evaluate_metrics(task, result.model) == pytest.approx(result.metrics, rel=1e-5)
+    assert evaluate_metrics(task, result.model) == pytest.approx(result.quality.metrics, rel=1e-5)
 
 
 @pytest.mark.extended
@@ -69,4 +69,6 @@ def test_real_engine_matches_simulation(text):
         pytest.skip("its result depends on timing")
     options = {"strategy": text, "workers": 2, "batch": 16, "steps": 6}
     real = gt.train(task_for(text), **options)
-    assert real.losses == pytest.approx(gt.train(task_for(text), **options, **SIMULATED).losses, rel=1e-4)
+    assert real.quality.losses == pytest.approx(
+        gt.train(task_for(text), **options, **SIMULATED).quality.losses, rel=1e-4
+    )

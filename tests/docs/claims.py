@@ -35,7 +35,7 @@ def repeat_as_json(runner, part):
 
 def train_tutorial(runner):
     assert_written("runs/rings/model/model.safetensors", "accuracy.pdf", "runs/compare/report.html")
-    assert read_json("runs/rings/run.json")["metrics"]["accuracy"] > 0.9
+    assert read_json("runs/rings/run.json")["quality"]["metrics"]["accuracy"] > 0.9
 
 
 def plan_tutorial(runner):
@@ -80,7 +80,7 @@ def does_not_fit_guide(runner):
         results = list(folder.rglob("run.json"))
         assert results, folder
         for path in results:
-            losses = list(read_json(path)["losses"].values())
+            losses = list(read_json(path)["quality"]["losses"].values())
             assert sum(losses[-5:]) < sum(losses[:5]), path
 
     schedule = repeat_as_json(runner, "--gpu 8xl40s")
@@ -91,7 +91,7 @@ def does_not_fit_guide(runner):
 
 
 def specialized_task_guide(runner):
-    assert runner.variables["result"].metrics["accuracy"] > 0.6
+    assert runner.variables["result"].quality.metrics["accuracy"] > 0.6
 
 
 def lightning_guide(runner):

@@ -95,7 +95,7 @@ def test_scaffold_equals_a_plain_loop(clients, workers, cohort, options, engine)
 
 
 def test_scaffold_leaves_out_the_round_in_which_a_client_dies():
-    time = train(sgd_task(4), SCAFFOLD, 6, evaluate=False).loss_times[6] * 0.99  # during the second exchange
+    time = train(sgd_task(4), SCAFFOLD, 6, evaluate=False).timing.loss_times[6] * 0.99  # during the second exchange
     result = train(sgd_task(4), SCAFFOLD, 12, events=[InjectedFault(at=time, node=0, action="dies")])
     expected = plain_scaffold([[0, 1, 2, 3], *[[1, 2, 3]] * 3], 4)
     torch.testing.assert_close(weights(result.model), expected, **CLOSE)

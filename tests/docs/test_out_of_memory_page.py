@@ -66,5 +66,5 @@ def test_technique_that_keeps_the_order_of_sums_equals_a_plain_loop_bitwise(stra
 )
 def test_listed_task_learns(name, tmp_path):
     gt.train(f"{ROOT}/examples/memory_saving.py:{name}", steps=20, out=tmp_path)
-    losses = list(json.loads(next(tmp_path.rglob("run.json")).read_text())["losses"].values())
+    losses = list(json.loads(next(tmp_path.rglob("run.json")).read_text())["quality"]["losses"].values())
     assert sum(losses[-5:]) < sum(losses[:5])

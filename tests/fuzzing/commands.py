@@ -241,7 +241,10 @@ def _comparison_files():
         assert code == 0, output
         fault = {"begin": 0.001, "end": None, "what": "dies", "where": "node-1", "ranks": [1]}
         restart = {"time": 0.002, "resumed": 0.003, "step": 1, "lost_work": 0.001, "workers": 2, "why": "node-1 died"}
-        edit_file(Path(folder, RUN, "run.json"), lambda run: {**run, "events": [fault], "restarts": [restart]})
+        edit_file(
+            Path(folder, RUN, "run.json"),
+            lambda run: {**run, "nodes": {**run["nodes"], "events": [fault]}, "restarts": [restart]},
+        )
         return {path.relative_to(folder): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 
 

@@ -33,11 +33,11 @@ def valid_files(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("command", "file", "key", "value", "expected"),
     [
-        ("report runs", f"runs/{RUN}/run.json", "step_time", "0.5", "a number"),
+        ("report runs", f"runs/{RUN}/run.json", "timing.step_time", "0.5", "a number"),
         ("report runs", f"runs/{RUN}/run.json", "restarts[0].time", None, "a number"),
         ("report runs", f"runs/{RUN}/run.json", "files", {"/dev/zero": ""}, "'steps.jsonl'"),
         ("report runs", "runs/grid.json", f"runs.{RUN}.workers", True, "an integer"),
-        (EXPORT, f"runs/{RUN}/run.json", "config", [], "an object"),
+        (EXPORT, f"runs/{RUN}/run.json", "setup.config", [], "an object"),
         (EXPORT, f"runs/{RUN}/trace.json.gz", "traceEvents[3].pid", "0", "an integer"),
         (RESUME, "runs/grid.json", "arguments.workers", 2, "a list"),
         (RESUME, "runs/grid.json", "files", [], "an object"),

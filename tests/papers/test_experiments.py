@@ -15,11 +15,11 @@ from geartrain.papers.result import Reproduction
 from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.strategies import STRATEGY_REGISTRY
-from geartrain.training.results.run_result import RunResult
 from tests.cli.calls import run_cli
 from tests.paper_fingerprints import explain_changes, run_short_form
 from tests.paper_records import encode
 from tests.papers.outside.recorded import outputs_path
+from tests.run_results import make_result
 
 RECORDED = {result.name: result for result in recorded_verdicts().results}
 
@@ -119,16 +119,19 @@ def test_steps_to_a_later_target_equal_those_of_early_stopping():
     runs = lab.train(job, "ddp")
     options = {"task": "digits", "cluster": job.cluster, "workers": 1, "batch": 64, "steps": 40, "evaluate_every": 5}
     (stopped,) = gt.compare(strategies="ddp", target_metric=0.3, jobs=1, **options).results
-    assert runs.steps_to_reach(0.3) == pytest.approx([stopped.steps_to_target]) and stopped.steps_to_target < 40
+    assert (
+        runs.steps_to_reach(0.3) == pytest.approx([stopped.quality.steps_to_target])
+        and stopped.quality.steps_to_target < 40
+    )
     assert runs.steps_to_reach(1.0) == [float("inf")]
     early = lab.train(replace(job, target_metric=0.3), "ddp")
     assert early.steps_to_reach(0.3) == runs.steps_to_reach(0.3)
-    assert (early.runs[0].steps, early.runs[0].max_steps, runs.runs[0].max_steps) == (stopped.steps, 40, 40)
+    assert (early.runs[0].steps, early.runs[0].setup.max_steps, runs.runs[0].setup.max_steps) == (stopped.steps, 40, 40)
 
 
 def test_steps_to_several_targets_are_interpolated_and_averaged():
     evaluations = {10: {"accuracy": 0.2}, 20: {"accuracy": 0.6}, 30: {"accuracy": 0.4}}
-    run = RunResult(command="compare", strategy="ddp", evaluations=evaluations, steps=40, metrics={"accuracy": 0.8})
+    run = make_result(strategy="ddp", evaluations=evaluations, steps=40, metrics={"accuracy": 0.8})
     runs = TrainedRuns([run])
     assert runs.steps_to_reach(0.4) == pytest.approx([15])
     assert runs.steps_to_reach(0.4, 0.7) == pytest.approx([(15 + 37.5) / 2])

@@ -5,6 +5,7 @@ from geartrain.training.results.run_result import RunResult, RunSetup
 from geartrain.training.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
 from geartrain.training.trace.run_files import checksummed_json, log_files, software_versions
 from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
+from tests.run_results import with_fields
 
 COMPUTE, TRANSFER = 0.004, 0.002
 
@@ -49,9 +50,9 @@ def write_run(folder, record, *, strategy="ddp", cluster="ethernet-1g", **values
     parts = compute_run_time_breakdown(record)
     workers = sum(log.role == "worker" for log in record.logs)
     setup = make_setup(strategy, workers, cluster, record.engine)
-    result = RunResult.of(setup, metrics={"accuracy": 0.25}, versions=software_versions())
+    result = RunResult(setup=setup, versions=software_versions()).with_quality(metrics={"accuracy": 0.25})
     folder.mkdir(parents=True, exist_ok=True)
-    with_measurements(result, record, parts).replace(**values).write(folder, log_files(record, parts))
+    with_fields(with_measurements(result, record, parts), **values).write(folder, log_files(record, parts))
     return folder
 
 

@@ -20,7 +20,9 @@ from tests.reports.test_verdict import FAST
 
 def test_wait_matrix_opacity_grows_with_the_wait():
     ranks = [{"rank": 0}, {"rank": 1, "role": "server"}]
-    html = figure_html(rank_wait_heatmap(FAST.replace(ranks=ranks, waits=[(0, 1, 2.0), (1, 0, 1.0), (1, None, 0.5)])))
+    html = figure_html(
+        rank_wait_heatmap(FAST.with_nodes(ranks=ranks, waits=[(0, 1, 2.0), (1, 0, 1.0), (1, None, 0.5)]))
+    )
     assert re.findall(r'aria-label="rank[^>]* opacity="([\d.]+)"', html) == ["1", "0.6", "0.4"]
     assert "rank 0 waited 2 s for rank 1 (server)" in html and ">other<" in html
     assert "rank 1 (server) waited 500 ms for another rank, a queue or a sleep" in html
@@ -28,13 +30,13 @@ def test_wait_matrix_opacity_grows_with_the_wait():
 
 def test_dense_wait_matrix_keeps_the_longest_waits():
     waits = [(i, j, float(64 * i + j)) for i in range(64) for j in range(64) if i != j]
-    html = figure_html(rank_wait_heatmap(FAST.replace(waits=waits)))
+    html = figure_html(rank_wait_heatmap(FAST.with_nodes(waits=waits)))
     assert html.count('aria-label="rank') == MAX_WAIT_HEATMAP_CELLS
     assert "rank 63 waited 68.2 min for rank 62" in html and "rank 0 waited" not in html
 
 
 def test_link_chart_shows_the_busiest_links_first():
-    html = figure_html(link_traffic_figure(FAST.replace(link_bytes={f"l{i}": float(i) for i in range(40)})))
+    html = figure_html(link_traffic_figure(FAST.with_traffic(link_bytes={f"l{i}": float(i) for i in range(40)})))
     assert html.index(">l39<") < html.index(">l30<") and ">l3<" not in html
     assert "24 more links are not shown" in html
 

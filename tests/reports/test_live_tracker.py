@@ -61,9 +61,11 @@ def test_tensorboard_sees_the_curve_while_real_workers_train(tmp_path):
 
     options = {"engine": "real", "cluster": "local", "out": tmp_path, "evaluate_every": 6, "log_every": 2}
     result = train(**options, log_to="tensorboard", callbacks=read_while_workers_wait)
-    assert_curve(seen, {step: result.losses[step] for step in (1, 2)})
-    assert_curve(read_tensorboard(tmp_path / "tensorboard"), {step: result.losses[step] for step in (1, 2, 4, 6)})
-    assert_curve(read_tensorboard(tmp_path / "tensorboard", "eval_loss"), {6: result.metrics["loss"]})
+    assert_curve(seen, {step: result.quality.losses[step] for step in (1, 2)})
+    assert_curve(
+        read_tensorboard(tmp_path / "tensorboard"), {step: result.quality.losses[step] for step in (1, 2, 4, 6)}
+    )
+    assert_curve(read_tensorboard(tmp_path / "tensorboard", "eval_loss"), {6: result.quality.metrics["loss"]})
 
 
 @pytest.mark.extended
@@ -73,9 +75,9 @@ def test_tensorboard_drops_the_points_of_repeated_steps(tmp_path):
     assert len(read_tensorboard(tmp_path / "tensorboard")) >= 4
     options = {"out": tmp_path, "log_to": "tensorboard", "log_every": 1}
     result = train(make_task().with_lr_scale(0.1), steps=4, resume=True, **options)
-    assert_curve(read_tensorboard(tmp_path / "tensorboard"), result.losses)
+    assert_curve(read_tensorboard(tmp_path / "tensorboard"), result.quality.losses)
     result = train(steps=2, seed=1, overwrite=True, **options)
-    assert_curve(read_tensorboard(tmp_path / "tensorboard"), result.losses)
+    assert_curve(read_tensorboard(tmp_path / "tensorboard"), result.quality.losses)
 
 
 @pytest.mark.extended
@@ -89,7 +91,7 @@ def test_tensorboard_writes_to_a_url(tmp_path):
     assert len(files) == 2
     for file in files:
         (tmp_path / file.name).write_bytes(file.read_bytes())
-    assert_curve(read_tensorboard(tmp_path), result.losses)
+    assert_curve(read_tensorboard(tmp_path), result.quality.losses)
 
 
 @pytest.mark.extended
@@ -99,8 +101,11 @@ def test_comparison_logs_each_run_and_keeps_its_times(tmp_path):
     options |= {"batch": 8, "steps": 4, "jobs": 1}
     logged = gt.compare(**options, out=tmp_path, log_to="tensorboard", log_every=1)
     for result, unlogged in zip(logged.results, gt.compare(**options).results, strict=True):
-        assert_curve(read_tensorboard(result.out / "tensorboard"), unlogged.losses)
-        assert (result.step_time, result.bytes_sent_per_rank) == (unlogged.step_time, unlogged.bytes_sent_per_rank)
+        assert_curve(read_tensorboard(result.out / "tensorboard"), unlogged.quality.losses)
+        assert (result.timing.step_time, result.traffic.bytes_sent_per_rank) == (
+            unlogged.timing.step_time,
+            unlogged.traffic.bytes_sent_per_rank,
+        )
 
 
 @pytest.mark.extended
@@ -114,7 +119,7 @@ def test_mlflow_continues_its_run(tmp_path, monkeypatch):
     (run,) = client.search_runs([client.get_experiment_by_name("live").experiment_id])
     assert (run.info.run_name, run.info.status) == ("run", "FINISHED")
     history = client.get_metric_history(run.info.run_id, "loss")
-    assert_curve(sorted((metric.step, metric.value) for metric in history), result.losses)
+    assert_curve(sorted((metric.step, metric.value) for metric in history), result.quality.losses)
 
 
 @pytest.mark.extended
@@ -196,5 +201,5 @@ def test_runs_of_one_name_keep_their_own_curves_in_a_shared_folder(tmp_path):
     for steps in (1, 2):
         second = train(steps=steps, seed=1, out=tmp_path / "b" / "run", **options)
     (second_folder,) = (tmp_path / "logs").glob("run-*")
-    assert_curve(read_tensorboard(tmp_path / "logs" / "run"), first.losses)
-    assert_curve(read_tensorboard(second_folder), second.losses)
+    assert_curve(read_tensorboard(tmp_path / "logs" / "run"), first.quality.losses)
+    assert_curve(read_tensorboard(second_folder), second.quality.losses)

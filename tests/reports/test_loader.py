@@ -11,20 +11,25 @@ from tests.reports.run_folders import make_record, write_grid, write_run
 
 def test_saved_run_round_trips(tmp_path):
     run = read_run(write_run(tmp_path, make_record(2, delay=0.001, server=True), analytical_step_time=0.01))
-    assert (run.strategy, run.engine, run.cluster, run.workers) == ("ddp", "simulated", "ethernet-1g", 1)
-    assert run.subject == "digits"
-    assert run.step_time == pytest.approx(0.007)
-    assert run.wait == pytest.approx(0.001)
+    assert (run.setup.strategy, run.setup.engine, run.setup.cluster, run.setup.workers) == (
+        "ddp",
+        "simulated",
+        "ethernet-1g",
+        1,
+    )
+    assert run.setup.subject == "digits"
+    assert run.timing.step_time == pytest.approx(0.007)
+    assert run.timing.wait == pytest.approx(0.001)
     assert run.throughput == pytest.approx(8 / 0.007)
-    assert run.analytical_model_error == pytest.approx(-0.3)
-    assert run.max_bytes_sent == 2000  # the server sends twice what the worker does
-    assert run.waits == [(0, 1, pytest.approx(0.004))]
-    assert run.metric_name == "accuracy"
+    assert run.timing.analytical_model_error == pytest.approx(-0.3)
+    assert run.traffic.max_bytes_sent == 2000  # the server sends twice what the worker does
+    assert run.nodes.waits == [(0, 1, pytest.approx(0.004))]
+    assert run.quality.metric_name == "accuracy"
     assert read_trace(run)["traceEvents"]
 
 
 def test_compression_columns_appear_only_with_a_codec(tmp_path):
-    summary = {"codec": 0.001, "communication": 0.002, "hidden_communication": 0.0005, "residual_memory": 2048}
+    summary = {"codec": 0.001, "communication": 0.002, "hidden_communication": 0.0005, "residual": 2048}
     runs = [
         read_run(write_run(tmp_path / "a", make_record(2), **summary)),
         read_run(write_run(tmp_path / "b", make_record(2))),
@@ -36,15 +41,15 @@ def test_compression_columns_appear_only_with_a_codec(tmp_path):
 
 def test_metric_that_is_not_a_number_is_read_back(tmp_path):
     run = read_run(write_run(tmp_path, make_record(2), metrics={"loss": math.nan}))
-    assert math.isnan(run.metric)
+    assert math.isnan(run.quality.metric)
 
 
 def test_comparison_keeps_its_order_and_lists_failed_runs(tmp_path):
     write_grid(tmp_path, strategies=("ddp", "peer_to_peer"), ranks=(2, 4), failed=("ring",))
     runs = read_runs([tmp_path])
-    names = [(run.strategy, run.workers) for run in runs]
+    names = [(run.setup.strategy, run.setup.workers) for run in runs]
     assert names == [(name, workers) for workers in (2, 4) for name in ("ddp", "peer_to_peer", "ring")]
-    assert [run.strategy for run in runs if run.error] == ["ring", "ring"]
+    assert [run.setup.strategy for run in runs if run.error] == ["ring", "ring"]
 
 
 def test_merged_folders_count_each_run_once(tmp_path):
@@ -54,10 +59,16 @@ def test_merged_folders_count_each_run_once(tmp_path):
 
 
 def test_missing_values_load_as_none(tmp_path):
-    (tmp_path / "run.json").write_text(json.dumps({"command": "compare", "strategy": "x", "step_time": None}))
+    (tmp_path / "run.json").write_text(json.dumps({"setup": {"command": "compare", "strategy": "x"}}))
     (tmp_path / "trace.json.gz").write_bytes(b"no gzip")
     run = read_run(tmp_path)
-    assert (run.strategy, run.step_time, run.throughput, run.analytical_model_error, list(run.losses)) == (
+    assert (
+        run.setup.strategy,
+        run.timing.step_time,
+        run.throughput,
+        run.timing.analytical_model_error,
+        list(run.quality.losses),
+    ) == (
         "x",
         None,
         None,

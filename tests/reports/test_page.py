@@ -58,12 +58,14 @@ def inject_markup(value, key=None):
 def test_every_string_in_a_run_folder_is_escaped(tmp_path):
     folder = write_run(tmp_path / "run", make_record(3, background=True, server=True), analytical_step_time=0.007)
     run = json.loads((folder / "run.json").read_text())
-    run["link_bytes"] = {name + HOSTILE_TEXT: nbytes for name, nbytes in run["link_bytes"].items()}
+    run["traffic"]["link_bytes"] = {
+        name + HOSTILE_TEXT: nbytes for name, nbytes in run["traffic"]["link_bytes"].items()
+    }
     run["versions"] = {name + HOSTILE_TEXT: version for name, version in run["versions"].items()}
-    run["config"][HOSTILE_TEXT] = {HOSTILE_TEXT: HOSTILE_TEXT}
+    run["setup"]["config"][HOSTILE_TEXT] = {HOSTILE_TEXT: HOSTILE_TEXT}
     del run[CHECKSUM_KEY]
     run["notes"] = run["warnings"] = [""]
-    run["memory_shortage"] = ""
+    run["memory"]["shortage"] = ""
     (folder / "run.json").write_bytes(checksummed_json(inject_markup(run)))  # an attacker can write a valid checksum
     steps = [json.dumps(inject_markup(json.loads(line))) for line in (folder / "steps.jsonl").read_text().splitlines()]
     (folder / "steps.jsonl").write_text("\n".join(steps))
@@ -100,7 +102,7 @@ def test_page_has_failures_and_the_error_of_the_analytical_models():
 
 
 def test_title_names_task_cluster_and_engine():
-    assert report_title([FAST.replace(virtual=True)]) == "digits on ethernet-1g, simulated engine (virtual time)"
+    assert report_title([FAST.with_timing(virtual=True)]) == "digits on ethernet-1g, simulated engine (virtual time)"
 
 
 def test_report_is_deterministic(grid, html):

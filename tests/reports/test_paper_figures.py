@@ -17,6 +17,7 @@ from geartrain.simulator.cluster.files import load_cluster
 from geartrain.training.results.run_result import Baseline, RunResult
 from geartrain.tuning.compare.plot import comparison_figure
 from tests.reports.run_folders import make_setup
+from tests.run_results import with_fields
 
 MBIT = 125_000
 
@@ -42,7 +43,7 @@ def make_run(strategy, seed=0, cluster="ethernet-1g", time=1.0, losses=(2.0, 1.0
         "losses": dict.fromkeys(steps, 0.01),
         "loss_times": {step: step / 5 for step in steps},
     }
-    return RunResult.of(make_setup(strategy, 2, cluster)).replace(**defaults | values)
+    return with_fields(RunResult(setup=make_setup(strategy, 2, cluster)), **defaults | values)
 
 
 def plot(runs, x=None, y=None, cluster=None):
@@ -92,7 +93,7 @@ def test_target_is_drawn_only_for_the_quantity_that_it_is_about(targets, y, line
 
 def test_long_curves_are_averaged_over_windows():
     losses = {step: float(step % 2) for step in range(1, 10 * MAX_CURVE_POINTS + 1)}
-    ((_, points),) = lines_of(plot([make_run("ddp", evaluations={}).replace(losses=losses)], "step"))
+    ((_, points),) = lines_of(plot([make_run("ddp", evaluations={}).with_quality(losses=losses)], "step"))
     assert points == [(10 * (index + 1), 0.5) for index in range(MAX_CURVE_POINTS)]
 
 
@@ -154,12 +155,12 @@ def test_run_that_was_cut_short_leaves_the_crossover_open():
         runs.append(make_run("ddp", cluster=cluster, time=1 + 4 / gbits))
         runs.append(make_run("top_k", cluster=cluster, time=2 + 1 / gbits))
     assert list(find_crossovers(*bandwidth_sweeps(rank_runs(runs))))
-    runs.append(runs[-1].replace(strategy="qsgd", time_to_target=None, loss_times={1: 0.1}))
+    runs.append(with_fields(runs[-1], strategy="qsgd", time_to_target=None, loss_times={1: 0.1}))
     assert not list(find_crossovers(*bandwidth_sweeps(rank_runs(runs))))
 
 
 def test_win_that_turns_into_a_tie_has_a_crossover(sweep_runs):
-    verdicts = rank_runs([run for run in sweep_runs if run.cluster != "ethernet-10g"])
+    verdicts = rank_runs([run for run in sweep_runs if run.setup.cluster != "ethernet-10g"])
     (crossover,) = find_crossovers(*bandwidth_sweeps(verdicts))
     assert crossover.below == "diloco" and 900 * MBIT < crossover.bandwidth < 1000 * MBIT
 
@@ -178,7 +179,7 @@ def test_winner_that_keeps_first_place_gets_a_range_of_bandwidths(last_time, ban
 
 def test_several_numbers_of_workers_add_their_scaling():
     run = make_run("ddp", batch=8, samples_per_step=8, baseline=Baseline(4.0, fits=True))
-    runs = [run.replace(workers=2, step_time=2.0), run.replace(workers=4, step_time=1.0)]
+    runs = [with_fields(run, workers=2, step_time=2.0), with_fields(run, workers=4, step_time=1.0)]
     assert len(plot(runs).chart.vconcat) == 2
     assert lines_of(plot(runs, "workers")) == [("ddp", [(2, 4), (4, 8)]), ("one worker", [(2, 2), (4, 2)])]
 

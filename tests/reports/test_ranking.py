@@ -7,8 +7,9 @@ from geartrain.reports.runs_table import build_runs_table
 from geartrain.reports.verdict import rank_runs
 from tests.reports.html_helpers import figure_html, runs_table_html
 from tests.reports.test_verdict import FAILED, FAST, SLOW, TIED, reaching, verdict_of
+from tests.run_results import with_fields
 
-TWO_WORKERS = FAST.replace(strategy="small", workers=2, step_time=0.001)
+TWO_WORKERS = with_fields(FAST, strategy="small", workers=2, step_time=0.001)
 STARRED = f"{BEST_RUN_LABEL_PREFIX}ddp"
 
 
@@ -23,7 +24,7 @@ def row_labels(*runs):
 def test_table_follows_the_verdicts():
     assert row_labels(FAILED, SLOW, TWO_WORKERS, FAST) == [STARRED, "servers", "small", "broken"]
     assert row_labels(TIED, FAST) == ["ddp", "ring"]
-    other = [run.replace(cluster="ethernet-10g") for run in (SLOW, FAST)]
+    other = [run.with_setup(cluster="ethernet-10g") for run in (SLOW, FAST)]
     assert row_labels(SLOW, *other, FAST) == [STARRED, "servers"] * 2
 
 
@@ -37,7 +38,7 @@ def test_chart_marks_only_a_winner():
     html = ranking_html(SLOW, TWO_WORKERS, FAST)
     assert STARRED in html and "Step time with 4 workers" in html
     assert html.count(BEST_RUN_LABEL_PREFIX) == 1 and BEST_RUN_LABEL_PREFIX not in ranking_html(FAST, TIED)
-    many = [FAST.replace(strategy=f"s{i}", step_time=0.01 + i) for i in range(MAX_RANKING_BARS + 3)]
+    many = [with_fields(FAST, strategy=f"s{i}", step_time=0.01 + i) for i in range(MAX_RANKING_BARS + 3)]
     assert "3 more runs are in the table" in ranking_html(*many)
 
 

@@ -4,15 +4,15 @@ import json
 
 from geartrain.reports.page import report_html
 from geartrain.reports.run_figures import MAX_HISTOGRAM_BINS, staleness_figure
-from geartrain.training.results.run_result import RunResult
 from geartrain.training.trace.run_files import STEPS_FILE
 from tests.reports.html_helpers import figure_html
+from tests.run_results import make_result
 
 
 def run_with_steps(path, rows):
     path.mkdir(exist_ok=True)
     lines = "".join(json.dumps({"begin": 0.0, "end": 1.0, **row}) + "\n" for row in rows)
-    return RunResult(command="compare", strategy="async_sgd", workers=2).write(path, {STEPS_FILE: lines.encode()})
+    return make_result(strategy="async_sgd", workers=2).write(path, {STEPS_FILE: lines.encode()})
 
 
 def test_histogram_counts_scalars_and_lists_of_all_ranks(tmp_path):

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from geartrain.reports.trials import format_time_to_target, group_runs
 from geartrain.reports.verdict import rank_runs
-from geartrain.training.results.run_result import Baseline, RunResult
+from geartrain.training.results.run_result import Baseline
+from tests.run_results import make_result, with_fields
 
-FAST = RunResult(
-    command="compare",
+FAST = make_result(
     strategy="ddp",
     engine="simulated",
     cluster="ethernet-1g",
@@ -29,13 +29,15 @@ FAST = RunResult(
     messages=6,
     analytical_step_time=0.010,
 )
-SLOW = FAST.replace(strategy="servers", step_time=0.030, exposed_communication=0.026, wait=0.002, max_bytes_sent=4e6)
-TIED = FAST.replace(strategy="ring", step_time=0.0102)
-FAILED = FAST.replace(strategy="broken", step_time=0.001, error="rank 1 was killed")
-LOSSY = FAST.replace(strategy="top_k", effect="lossy")
-SINGLE = FAST.replace(strategy="single", workers=1, step_time=0.005)
-LOCAL = FAST.replace(config={"compute": "measured"})
-UNSYNCHRONIZED = FAST.replace(strategy="diloco", step_time=0.002, steps_per_period=50, effect="local steps")
+SLOW = with_fields(
+    FAST, strategy="servers", step_time=0.030, exposed_communication=0.026, wait=0.002, max_bytes_sent=4e6
+)
+TIED = with_fields(FAST, strategy="ring", step_time=0.0102)
+FAILED = with_fields(FAST, strategy="broken", step_time=0.001, error="rank 1 was killed")
+LOSSY = FAST.with_setup(strategy="top_k", effect="lossy")
+SINGLE = with_fields(FAST, strategy="single", workers=1, step_time=0.005)
+LOCAL = FAST.with_setup(config={"compute": "measured"})
+UNSYNCHRONIZED = with_fields(FAST, strategy="diloco", step_time=0.002, steps_per_period=50, effect="local steps")
 
 
 def verdict_of(*runs):
@@ -46,30 +48,34 @@ def verdict_of(*runs):
 def reaching(run, *times):
     """Return `run` with a target, once for each seed, with the given times to it. None stops after 10 s."""
     return [
-        run.replace(target_loss=0.1, seed=seed, seed_varies=len(times) > 1, time_to_target=time, training_time=10.0)
+        with_fields(
+            run, target_loss=0.1, seed=seed, seed_varies=len(times) > 1, time_to_target=time, training_time=10.0
+        )
         for seed, time in enumerate(times)
     ]
 
 
 def measured(run, *times):
     """Return `run` on real processes, once for each seed, with the given step times."""
-    return [run.replace(engine="real", seed=seed, step_time=time) for seed, time in enumerate(times)]
+    return [with_fields(run, engine="real", seed=seed, step_time=time) for seed, time in enumerate(times)]
 
 
 def measured_to_target(run, *times):
-    return [seed.replace(target_loss=0.1, time_to_target=100 * seed.step_time) for seed in measured(run, *times)]
+    return [
+        with_fields(seed, target_loss=0.1, time_to_target=100 * seed.timing.step_time) for seed in measured(run, *times)
+    ]
 
 
 def after(run, steps, period=1):
     """Return `run` with these steps to the target."""
-    return run.replace(steps=200, timed_steps=100, steps_to_target=steps, steps_per_period=period)
+    return with_fields(run, steps=200, timed_steps=100, steps_to_target=steps, steps_per_period=period)
 
 
 def searching(run, *times):
     """Return two seeds of `run` for each of the learning-rate scales 1, 2, 3 and so on, with these times to target."""
     runs = []
     for scale, time in enumerate(times, start=1):
-        runs += reaching(run.replace(lr_scale=scale), time, time)
+        runs += reaching(run.with_setup(lr_scale=scale), time, time)
     return runs
 
 
@@ -78,10 +84,10 @@ def searching(run, *times):
     [
         ([SLOW, FAST], "winner", ("ddp", "servers")),
         ([SLOW, FAILED, FAST], "winner", ("ddp", "servers")),
-        ([SLOW, FAST.replace(workers=2, step_time=0.001), FAST], "winner", ("ddp", "servers")),
+        ([SLOW, with_fields(FAST, workers=2, step_time=0.001), FAST], "winner", ("ddp", "servers")),
         ([FAST, TIED], "no winner", ("ddp", "ring")),
         ([SLOW, TIED, FAST], "no winner", ("ddp", "ring", "servers")),
-        ([SLOW, FAST.replace(memory_shortage="a rank needs more")], "no winner", ("ddp", "servers")),
+        ([SLOW, FAST.with_memory(shortage="a rank needs more")], "no winner", ("ddp", "servers")),
         ([*reaching(FAST, None), *reaching(SLOW, None)], "no winner", ("ddp", "servers")),
         ([*reaching(FAST, 2.0), *reaching(UNSYNCHRONIZED, 1.0)], "not checked", ("diloco", "ddp")),
         ([FAST], "not checked", ("ddp",)),
@@ -89,8 +95,8 @@ def searching(run, *times):
         ([FAILED], "not checked", ()),
         ([UNSYNCHRONIZED], "not checked", ()),
         ([UNSYNCHRONIZED, SLOW, FAST], "not checked", ("ddp", "servers")),
-        ([SLOW.replace(effect="lossy"), FAST], "not checked", ("ddp", "servers")),
-        ([FAST, SLOW.replace(batch=400, samples_per_step=400)], "not checked", ("servers", "ddp")),
+        ([SLOW.with_setup(effect="lossy"), FAST], "not checked", ("ddp", "servers")),
+        ([FAST, SLOW.with_setup(batch=400, samples_per_step=400)], "not checked", ("servers", "ddp")),
         ([*reaching(FAST, 3), *reaching(SLOW, 2)], "winner", ("servers", "ddp")),
         ([*reaching(FAST, None), *reaching(SLOW, 2)], "winner", ("servers",)),
         ([*reaching(FAST, 2), *reaching(FAILED, 1)], "not checked", ("ddp",)),
@@ -113,13 +119,19 @@ def searching(run, *times):
         ([*reaching(FAST, 2, 3, 4), *reaching(LOSSY, 1, 1, None)], "not checked", ("ddp",)),
         # A rival that meets the target at its first evaluation may have met it at any earlier time.
         (
-            [*reaching(FAST, 1, 1, 1), *reaching(LOSSY.replace(evaluations={50: {}}, steps_to_target=50), 3, 3, 3)],
+            [
+                *reaching(FAST, 1, 1, 1),
+                *reaching(LOSSY.with_quality(evaluations={50: {}}, steps_to_target=50), 3, 3, 3),
+            ],
             "not checked",
             ("ddp", "top_k"),
         ),
         ([*reaching(FAST, 2, 3, 4), *reaching(SLOW, 1, 1, 1)], "winner", ("servers", "ddp")),
         (
-            [*reaching(FAST, 3, 3, 3), *reaching(LOSSY.replace(evaluations={50: {}}, steps_to_target=50), 3, 3, 3)],
+            [
+                *reaching(FAST, 3, 3, 3),
+                *reaching(LOSSY.with_quality(evaluations={50: {}}, steps_to_target=50), 3, 3, 3),
+            ],
             "not checked",
             ("ddp", "top_k"),
         ),
@@ -144,25 +156,37 @@ def searching(run, *times):
         ([*reaching(FAST, 1), *reaching(SINGLE, 2)], "winner", ("ddp", "single")),
         ([*reaching(FAST, None), *reaching(SINGLE, 2)], "winner", ("single",)),
         # Measured operators differ from one comparison to the next.
-        ([LOCAL, LOCAL.replace(strategy="ring", step_time=0.011)], "no winner", ("ddp", "ring")),
-        ([LOCAL, LOCAL.replace(strategy="ring", step_time=0.013)], "winner", ("ddp", "ring")),
-        ([*reaching(LOCAL, 1), *reaching(LOCAL.replace(strategy="ring"), 1.1)], "no winner", ("ddp", "ring")),
+        ([LOCAL, with_fields(LOCAL, strategy="ring", step_time=0.011)], "no winner", ("ddp", "ring")),
+        ([LOCAL, with_fields(LOCAL, strategy="ring", step_time=0.013)], "winner", ("ddp", "ring")),
+        ([*reaching(LOCAL, 1), *reaching(LOCAL.with_setup(strategy="ring"), 1.1)], "no winner", ("ddp", "ring")),
         # A strategy may leave a part of the first step to the second.
         ([FAST.replace(steps=1), SLOW.replace(steps=1)], "not checked", ()),
         # Seeds that change nothing count as one.
         (
-            [*reaching(FAST.replace(losses={1: 2}), 2, 2), *reaching(LOSSY.replace(losses={1: 3}), 3, 3)],
+            [*reaching(FAST.with_quality(losses={1: 2}), 2, 2), *reaching(LOSSY.with_quality(losses={1: 3}), 3, 3)],
             "not checked",
             ("ddp", "top_k"),
         ),
         # A lower training loss may only be that of smaller micro-batches.
-        ([FAST.replace(losses={1: 1}), SLOW.replace(losses={1: 2})], "not checked", ("ddp", "servers")),
+        ([FAST.with_quality(losses={1: 1}), SLOW.with_quality(losses={1: 2})], "not checked", ("ddp", "servers")),
         # A shorter step does not win if it learns less.
-        ([FAST.replace(metrics={"loss": 2}), SLOW.replace(metrics={"loss": 1})], "not checked", ("ddp", "servers")),
-        ([FAST.replace(losses={1: 2}), SLOW.replace(losses={1: 1})], "not checked", ("ddp", "servers")),
-        ([FAST.replace(metrics={"loss": 1}), SLOW.replace(metrics={"loss": 2})], "winner", ("ddp", "servers")),
-        ([FAST.replace(metrics={"loss": -1}), SLOW.replace(metrics={"loss": -1})], "winner", ("ddp", "servers")),
-        ([FAST.replace(target_metric=0.9, metrics={"precision": math.nan})], "not checked", ("ddp",)),
+        (
+            [FAST.with_quality(metrics={"loss": 2}), SLOW.with_quality(metrics={"loss": 1})],
+            "not checked",
+            ("ddp", "servers"),
+        ),
+        ([FAST.with_quality(losses={1: 2}), SLOW.with_quality(losses={1: 1})], "not checked", ("ddp", "servers")),
+        (
+            [FAST.with_quality(metrics={"loss": 1}), SLOW.with_quality(metrics={"loss": 2})],
+            "winner",
+            ("ddp", "servers"),
+        ),
+        (
+            [FAST.with_quality(metrics={"loss": -1}), SLOW.with_quality(metrics={"loss": -1})],
+            "winner",
+            ("ddp", "servers"),
+        ),
+        ([with_fields(FAST, target_metric=0.9, metrics={"precision": math.nan})], "not checked", ("ddp",)),
     ],
 )
 def test_outcome_and_scope(runs, outcome, ranked):
@@ -170,7 +194,7 @@ def test_outcome_and_scope(runs, outcome, ranked):
     assert (verdict.outcome, verdict.scope.ranked) == (outcome, ranked)
     assert verdict.winner == (ranked[0] if outcome == "winner" else None)
     assert ("wins" in verdict.headline) == (outcome == "winner" and verdict.pays is not False)
-    assert {*ranked, *verdict.scope.unranked} == {run.strategy for run in runs}
+    assert {*ranked, *verdict.scope.unranked} == {run.setup.strategy for run in runs}
 
 
 @pytest.mark.parametrize("num_seeds", [2, 3, 5])
@@ -202,7 +226,7 @@ def test_wording():
     ],
 )
 def test_reason_names_the_largest_difference(changes, word):
-    (reason,) = verdict_of(FAST, FAST.replace(strategy="other", step_time=0.02, **changes)).reasons
+    (reason,) = verdict_of(FAST, with_fields(FAST, strategy="other", step_time=0.02, **changes)).reasons
     assert word in reason
 
 
@@ -235,13 +259,13 @@ def test_missed_target_is_the_first_line():
 
 
 def test_fewer_workers_that_reach_the_target_sooner_are_named():
-    verdict = verdict_of(*reaching(FAST, 3), *reaching(SLOW, 4), *reaching(SLOW.replace(workers=2), 1))
+    verdict = verdict_of(*reaching(FAST, 3), *reaching(SLOW, 4), *reaching(SLOW.with_setup(workers=2), 1))
     assert (verdict.winner, verdict.scope.workers) == ("ddp", 4) and "2 workers, servers" in verdict.reasons[-1]
 
 
 @pytest.mark.parametrize(("samples", "is_named"), [(100, True), (25, False)])
 def test_fewer_workers_with_more_throughput_are_named(samples, is_named):
-    verdict = verdict_of(FAST, SLOW, FAST.replace(workers=1, step_time=0.005, samples_per_step=samples))
+    verdict = verdict_of(FAST, SLOW, with_fields(FAST, workers=1, step_time=0.005, samples_per_step=samples))
     assert ("1 worker" in verdict.reasons[-1]) == is_named
 
 
@@ -255,8 +279,8 @@ def test_warning_names_its_strategies_unless_all_have_it():
 
 
 def test_strategy_is_judged_at_its_best_learning_rate():
-    search = [*reaching(SLOW.replace(lr_scale=1.0), 9), *reaching(SLOW.replace(lr_scale=2.0), 1)]
-    verdict = verdict_of(*reaching(FAST, 3), *search, *reaching(SLOW.replace(lr_scale=4.0, error="NaN"), None))
+    search = [*reaching(SLOW.with_setup(lr_scale=1.0), 9), *reaching(SLOW.with_setup(lr_scale=2.0), 1)]
+    verdict = verdict_of(*reaching(FAST, 3), *search, *reaching(with_fields(SLOW, lr_scale=4.0, error="NaN"), None))
     assert (verdict.winner, verdict.ranking[0].lr_scale, verdict.warnings) == ("servers", 2.0, ())
     (warning,) = verdict_of(*search).warnings
     assert "lr_scales" in warning
@@ -267,29 +291,33 @@ def test_search_does_not_silently_maximize_an_error(name, scale, warns):
     search = []
     for lr_scale, error in enumerate([0.2, 0.1, 0.4, 0.3], start=1):
         metrics = {name: error, "loss": 2 * error}
-        search.append(FAST.replace(lr_scale=lr_scale, metrics=metrics, lower_is_better=("error",)))
+        search.append(with_fields(FAST, lr_scale=lr_scale, metrics=metrics, lower_is_better=("error",)))
     verdict = verdict_of(*search)
     assert (verdict.ranking[0].lr_scale, bool(verdict.warnings)) == (scale, warns)
 
 
 @pytest.mark.parametrize(("steps", "text"), [(10, "<2 s"), (15, "2 s")])
 def test_time_of_the_first_evaluation_is_shown_as_a_bound(steps, text):
-    run = FAST.replace(evaluations={10: {}, 20: {}}, steps_to_target=steps)
+    run = FAST.with_quality(evaluations={10: {}, 20: {}}, steps_to_target=steps)
     assert format_time_to_target(reaching(run, 2)) == text
 
 
 def test_only_comparable_runs_are_ranked_together():
-    others = [SLOW.replace(cluster="ethernet-10g"), SLOW.replace(subject="digits:width=8"), *reaching(SLOW, 1)]
+    others = [SLOW.with_setup(cluster="ethernet-10g"), SLOW.with_setup(subject="digits:width=8"), *reaching(SLOW, 1)]
     assert [verdict.scope.ranked for verdict in rank_runs([FAST, *others])] == [("ddp",), *[("servers",)] * 3]
 
 
 def test_group_titles_name_the_fields_that_vary():
-    real = FAST.replace(engine="real", cluster="local")
+    real = FAST.with_setup(engine="real", cluster="local")
     assert [group.title for group in group_runs([FAST, SLOW])] == [""]
     assert [group.title for group in group_runs([FAST, real])] == ["ethernet-1g, simulated", "local, real"]
 
 
-@given(st.permutations([FAST, SLOW, FAILED, SLOW.replace(strategy="slowest", step_time=1.0), FAST.replace(workers=2)]))
+@given(
+    st.permutations(
+        [FAST, SLOW, FAILED, with_fields(SLOW, strategy="slowest", step_time=1.0), FAST.with_setup(workers=2)]
+    )
+)
 def test_order_of_the_runs_does_not_change_the_answer(runs):
     verdict = verdict_of(*runs)
     assert (verdict.winner, verdict.scope.ranked) == ("ddp", ("ddp", "servers", "slowest"))
@@ -297,13 +325,13 @@ def test_order_of_the_runs_does_not_change_the_answer(runs):
 
 @pytest.mark.parametrize(("training_time", "outcome"), [(75.0, "not checked"), (5.0, "winner")])
 def test_shortest_step_does_not_win_if_restarts_cost_its_lead(training_time, outcome):
-    restarted = FAST.model_copy(update={"training_time": training_time, "restarts": [{"lost_work": 1.0}]})
-    assert verdict_of(restarted, SLOW.replace(training_time=15.0)).outcome == outcome
+    restarted = with_fields(FAST, training_time=training_time, restarts=[{"lost_work": 1.0}])
+    assert verdict_of(restarted, SLOW.with_timing(training_time=15.0)).outcome == outcome
 
 
 def stopped(run, seconds, **values):
     """Return two seeds of `run` that ended after `seconds` without reaching the target."""
-    return [seed.replace(training_time=seconds, steps=50, **values) for seed in reaching(run, None, None)]
+    return [with_fields(seed, training_time=seconds, steps=50, **values) for seed in reaching(run, None, None)]
 
 
 @pytest.mark.parametrize(
@@ -314,12 +342,12 @@ def stopped(run, seconds, **values):
         (stopped(LOSSY, 1, error="stopped", interrupted=True), "not checked", None),
         (stopped(LOSSY, 1, error="the data has ended"), "not checked", None),
         (stopped(LOSSY, 1, error="NaN", diverged=True), "winner", False),
-        (stopped(LOSSY.replace(workers=8), 1), "not checked", None),
+        (stopped(LOSSY.with_setup(workers=8), 1), "not checked", None),
         # Its other batch size has lost, but this one may not have.
         (
             [
-                *reaching(LOSSY.replace(batch_varies=True), 8, 8),
-                *stopped(LOSSY.replace(batch_varies=True, batch=10), 1),
+                *reaching(LOSSY.with_setup(batch_varies=True), 8, 8),
+                *stopped(LOSSY.with_setup(batch_varies=True, batch=10), 1),
             ],
             "not checked",
             None,
@@ -340,7 +368,7 @@ def test_one_worker_that_was_cut_short_is_not_extrapolated(seconds, pays):
 @pytest.mark.parametrize(("seconds_alone", "pays"), [(2, None), (9, True)])
 def test_clients_are_told_only_that_workers_pay(seconds_alone, pays):
     runs = [*reaching(SINGLE, seconds_alone, seconds_alone), *reaching(FAST, 4, 4)]
-    assert verdict_of(*(run.replace(has_clients=True) for run in runs)).pays is pays
+    assert verdict_of(*(run.with_setup(has_clients=True) for run in runs)).pays is pays
 
 
 def test_steps_of_an_inexact_strategy_tell_nothing_about_one_worker():

@@ -40,7 +40,10 @@ def train(name, hosts, strategy, steps, task=None, **options):
 
 
 def summary(result):
-    return {"resumed_from": result.resumed_from, "losses": [result.losses[step] for step in sorted(result.losses)]}
+    return {
+        "resumed_from": result.resumed_from,
+        "losses": [result.quality.losses[step] for step in sorted(result.quality.losses)],
+    }
 
 
 def resume():
@@ -71,7 +74,7 @@ def layouts():
     # The metric is best after the first step, whose checkpoint the new first host has to fetch.
     task = make_task(eval_data=list(INPUTS), metrics=lambda model, batch: {"score": (model(batch) - 1).square().mean()})
     first = train("best", "aabb", "ddp", 3, task, keep_best="score", evaluate_every=1)
-    results["best"] = [first.best_step, train("best", "ccbb", "ddp", 4, task).best_step]
+    results["best"] = [first.quality.best_step, train("best", "ccbb", "ddp", 4, task).quality.best_step]
     return results
 
 

@@ -3,15 +3,15 @@
 import math
 
 from geartrain.run.measurements import with_measurements
-from geartrain.training.results.run_result import RunResult
 from geartrain.training.trace.rank_log import StepLogEntry
 from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from tests.reports.run_folders import make_record
+from tests.run_results import make_result
 from tests.training.trace.logs import rank, record, straggler_run
 
 
 def measure(run):
-    return with_measurements(RunResult(command="compare", strategy="ddp"), run, compute_run_time_breakdown(run))
+    return with_measurements(make_result(strategy="ddp"), run, compute_run_time_breakdown(run))
 
 
 def test_loss_is_weighted_by_samples_and_time_starts_at_the_first_step():
@@ -22,19 +22,19 @@ def test_loss_is_weighted_by_samples_and_time_starts_at_the_first_step():
     ]
     logs[1].steps.append(StepLogEntry(0, 5.5, 8.0, {"loss": 4.0, "samples": 2}))
     result = measure(record(*logs))
-    assert (result.losses, result.loss_times[1]) == ({1: 3.0}, 3.0)
+    assert (result.quality.losses, result.timing.loss_times[1]) == ({1: 3.0}, 3.0)
 
 
 def test_losses_ignore_servers():
     run = make_record(3, steps=2, server=True)
     for entry in run.logs[2].steps:
         entry.values["loss"] = 99.0
-    assert measure(run).losses == {1: 2.0, 2: 1.0}
+    assert measure(run).quality.losses == {1: 2.0, 2: 1.0}
 
 
 def test_result_has_the_totals_waits_and_counters_of_the_ranks():
     run = straggler_run()
     run.logs[1].counts.update(exchanges=3.0)
     result = measure(run)
-    assert result.waits == [(0, 1, 3.0)] and result.counts == {1: {"exchanges": 3.0}}
-    assert [row["compute"] for row in result.ranks] == [4.0, 7.0]
+    assert result.nodes.waits == [(0, 1, 3.0)] and result.nodes.counts == {1: {"exchanges": 3.0}}
+    assert [row["compute"] for row in result.nodes.ranks] == [4.0, 7.0]

@@ -47,7 +47,7 @@ def test_history_up_to_the_checkpoint_is_collected_and_outlives_its_sources(tmp_
         "evaluations": {2: {"score": 2}, 3: {"score": 3}, 4: {"score": 4}},
         "strategy_metrics": {"drift": {1: 9}, "norm": {2: 2, 3: 3, 4: 4}},
     }
-    (tmp_path / "run.json").write_text(json.dumps(result))
+    (tmp_path / "run.json").write_text(json.dumps({"quality": result}))
     checkpoints = tmp_path / "checkpoints"
     start = make_metadata(checkpoints, 3, log_checksums=make_logs(checkpoints, [2]))
     expected = History(

@@ -62,11 +62,11 @@ def test_result_matches_plain_loop(strategy, tmp_path):
     model, losses = train_plain(4)
     torch.testing.assert_close(result.model.state_dict(), model.state_dict())
     torch.testing.assert_close(load_file(result.save_model(tmp_path) / "model.safetensors"), model.state_dict())
-    assert result.losses == pytest.approx(losses, rel=1e-5)
-    assert result.metrics["loss"] == pytest.approx(F.mse_loss(model(INPUTS), TARGETS).item(), rel=1e-5)
-    assert list(result.evaluations) == [2, 4]
+    assert result.quality.losses == pytest.approx(losses, rel=1e-5)
+    assert result.quality.metrics["loss"] == pytest.approx(F.mse_loss(model(INPUTS), TARGETS).item(), rel=1e-5)
+    assert list(result.quality.evaluations) == [2, 4]
     assert {update.step: update.loss for update in updates} == pytest.approx(losses, rel=1e-5)
-    assert {update.step: update.evaluation for update in updates if update.evaluation} == result.evaluations
+    assert {update.step: update.evaluation for update in updates if update.evaluation} == result.quality.evaluations
 
 
 @pytest.mark.extended
@@ -78,16 +78,16 @@ def test_returned_model_is_the_evaluated_one(name, tmp_path):
         model=lambda: nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 4)), split_points=["0", "1", "2"]
     )
     result = train(task, **options)
-    assert evaluate_metrics(task, result.model) == pytest.approx(result.metrics)
-    assert train(task, **options, resume=True).metrics == pytest.approx(result.metrics)
+    assert evaluate_metrics(task, result.model) == pytest.approx(result.quality.metrics)
+    assert train(task, **options, resume=True).quality.metrics == pytest.approx(result.quality.metrics)
 
 
 @pytest.mark.extended
 def test_resume_with_more_steps_and_another_layout(tmp_path):
     first = train(strategy="fsdp", steps=3, out=tmp_path, resume=True)
     result = train(strategy="ddp", workers=3, batch=None, steps=5, out=tmp_path, resume=True)
-    assert (result.resumed_from, result.batch) == (3, 8)
-    assert result.losses == pytest.approx(train_plain(5)[1], rel=1e-5)
+    assert (result.resumed_from, result.setup.batch) == (3, 8)
+    assert result.quality.losses == pytest.approx(train_plain(5)[1], rel=1e-5)
     torch.testing.assert_close(load_file(tmp_path / "model" / "model.safetensors"), train_plain(5)[0].state_dict())
     with pytest.raises(OutputError, match="deleted or replaced"):
         first.save_model(tmp_path / "first")
@@ -98,13 +98,13 @@ def test_losses_survive_interruptions_and_changes_of_layout(tmp_path):
     for steps, (strategy, workers) in enumerate([("fsdp", 2), ("ddp", 3), ("ddp", 2)], start=2):
         result = train(strategy=strategy, workers=workers, steps=steps, out=tmp_path, resume=True)
         (tmp_path / "run.json").unlink()  # an interrupted run has none
-    assert result.losses == pytest.approx(train_plain(4)[1], rel=1e-5)
+    assert result.quality.losses == pytest.approx(train_plain(4)[1], rel=1e-5)
 
 
 @pytest.mark.extended
 def test_step_time_excludes_steps_before_a_resume(tmp_path):
-    slow = train(steps=3, cluster="sites-14", out=tmp_path).step_time
-    assert train(steps=6, out=tmp_path, resume=True).step_time == pytest.approx(train().step_time) != slow
+    slow = train(steps=3, cluster="sites-14", out=tmp_path).timing.step_time
+    assert train(steps=6, out=tmp_path, resume=True).timing.step_time == pytest.approx(train().timing.step_time) != slow
 
 
 @pytest.mark.extended
@@ -172,8 +172,8 @@ def test_folder_can_be_read_back_reported_and_exported(tmp_path):
     assert "<h2>Training</h2>" in page and "<h2>Result</h2>" not in page and "Timeline of" in page
     assert gt.export(out, f"csv:{tmp_path / 'tables'}") == ["run"]
     rows = list(csv.DictReader((tmp_path / "tables" / "steps.csv").read_text().splitlines()))
-    assert [float(row["loss"]) for row in rows] == list(result.losses.values())
-    assert float(rows[-1]["eval_loss"]) == result.metrics["loss"]
+    assert [float(row["loss"]) for row in rows] == list(result.quality.losses.values())
+    assert float(rows[-1]["eval_loss"]) == result.quality.metrics["loss"]
 
 
 def test_compare_keeps_models(tmp_path):
@@ -198,7 +198,7 @@ def test_compare_keeps_the_model_that_met_the_target(tmp_path):
         task=task, strategies=["ddp", "fsdp"], target_metric=1, out=tmp_path, keep_models=True, **options
     )
     for result in comparison.results:
-        assert result.steps > 2 and result.metric == 1
+        assert result.steps > 2 and result.quality.metric == 1
         torch.testing.assert_close(load_file(Path(result.out, "model/model.safetensors")), expected)
 
 
@@ -215,7 +215,9 @@ def test_channels_last_does_not_change_the_result(strategy):
         return nn.Sequential(nn.Unflatten(1, (2, 2, 1)), nn.Conv2d(2, 4, (2, 1), bias=False), nn.Flatten())
 
     result = train(make_task(model=lambda: convolution().to(memory_format=torch.channels_last)), strategy=strategy)
-    assert result.losses == pytest.approx(train(make_task(model=convolution), strategy=strategy).losses, rel=1e-4)
+    assert result.quality.losses == pytest.approx(
+        train(make_task(model=convolution), strategy=strategy).quality.losses, rel=1e-4
+    )
 
 
 class CountingLinear(nn.Linear):

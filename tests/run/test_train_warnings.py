@@ -60,7 +60,7 @@ def test_resumed_run_equals_an_uninterrupted_one_or_warns(changes, lost, tmp_pat
     for steps in (2, 4):
         resumed = train(task, workers=1, steps=steps, out=tmp_path, resume=True)
     assert resumed.warnings == tuple(RESUME_WARNING.format(name) for name in lost)
-    assert (resumed.losses != uninterrupted.losses) == bool(lost)
+    assert (resumed.quality.losses != uninterrupted.quality.losses) == bool(lost)
     assert (resumed.headline() != uninterrupted.headline()) == bool(lost)
 
 
@@ -118,7 +118,7 @@ def test_loss_that_exploded_before_a_resume_warns(tmp_path):
     )
     for steps in (4, 5):
         result = train(task, workers=1, steps=steps, out=tmp_path, resume=True)
-    assert result.final_loss > 1000 * result.losses[1]
+    assert result.final_loss > 1000 * result.quality.losses[1]
     assert len(result.warnings) == 1
 
 
@@ -168,7 +168,7 @@ def test_merged_model_that_cannot_be_judged_warns():
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
     )
     result = train(task, strategy="diloco:outer_lr=10")
-    assert (result.steps, result.metric, len(result.warnings)) == (4, None, 1)
+    assert (result.steps, result.quality.metric, len(result.warnings)) == (4, None, 1)
 
 
 def test_merged_model_is_judged_without_evaluation_data():
@@ -180,8 +180,8 @@ def test_merged_model_is_judged_without_evaluation_data():
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
     )
     result = train(task, strategy="diloco:outer_lr=10")
-    assert result.final_loss < result.losses[1]
-    assert result.metric == pytest.approx(result.model(inputs).square().mean().item())
+    assert result.final_loss < result.quality.losses[1]
+    assert result.quality.metric == pytest.approx(result.model(inputs).square().mean().item())
     assert len(result.warnings) == 1
 
 
@@ -197,7 +197,7 @@ def test_rising_loss_warns_unless_only_the_samples_became_harder(lr, steps, num_
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=lr),
     )
     result = train(task, workers=1, steps=steps)
-    assert result.final_loss > 10 * result.losses[1]
+    assert result.final_loss > 10 * result.quality.losses[1]
     assert len(result.warnings) == num_warnings
 
 

@@ -56,7 +56,7 @@ class Regression(gt.Task):
 
 def losses(strategy, task, steps=STEPS, seed=0):
     result = gt.train(task, strategy=strategy, workers=WORKERS, batch=BATCH, steps=steps, seed=seed, **SIMULATED)
-    return result.losses
+    return result.quality.losses
 
 
 @pytest.mark.extended

@@ -70,7 +70,7 @@ def test_saved_model_has_the_reported_loss(strategy, lora_rank, tiny_model, text
     pytest.importorskip("peft")
     task = f"causal-lm:model={tiny_model},data={text},seq_len={SEQ_LEN},lr=1e-2,warmup_steps=2,lora_rank={lora_rank}"
     options = {"workers": 2, "batch": 4, "steps": 4, "engine": "simulated", "cluster": "ethernet-10g"}
-    loss = gt.train(task, strategy=strategy, out=tmp_path / "run", **options).metrics["loss"]
+    loss = gt.train(task, strategy=strategy, out=tmp_path / "run", **options).quality.metrics["loss"]
     assert held_out_loss(tmp_path / "run" / "model", text) == pytest.approx(loss, rel=1e-5)
     assert loss < held_out_loss(tiny_model, text) - 0.01
 
@@ -228,8 +228,8 @@ def test_packed_training_equals_a_plain_loop_over_single_conversations(strategy,
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         losses.append(loss.item())
-    assert list(result.losses.values()) == pytest.approx(losses, rel=1e-4)
-    assert result.metrics["loss"] == pytest.approx(mean_loss(model, documents).item(), rel=1e-4)
+    assert list(result.quality.losses.values()) == pytest.approx(losses, rel=1e-4)
+    assert result.quality.metrics["loss"] == pytest.approx(mean_loss(model, documents).item(), rel=1e-4)
 
 
 @pytest.mark.parametrize("family", ["Mamba", "Bloom"])
@@ -370,7 +370,9 @@ def test_chat_model_is_fine_tuned_across_a_preemption(object_store, tmp_path, ca
     assert code == 0, err
     result = json.loads(out)
     assert 0 < result["resumed_from"] < 10
-    assert logged_losses(curves) == pytest.approx({step: result["losses"][str(step)] for step in range(1, 11)})
+    assert logged_losses(curves) == pytest.approx(
+        {step: result["quality"]["losses"][str(step)] for step in range(1, 11)}
+    )
 
     store.invalidate_cache()
     store.get(f"{root}/model", str(tmp_path / "model"), recursive=True)

@@ -65,5 +65,5 @@ def test_labels_and_losses_equal_those_of_trl(tmp_path):
     expected = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
     simulated = {"engine": "simulated", "cluster": "ethernet-10g"}
     result = gt.train(task, workers=2, batch=num_sequences, steps=STEPS, evaluate=False, **simulated)
-    assert list(result.losses.values()) == pytest.approx(expected, rel=1e-4)
+    assert list(result.quality.losses.values()) == pytest.approx(expected, rel=1e-4)
     assert expected[-1] < 0.95 * expected[0]

@@ -153,7 +153,7 @@ def test_mnist_and_cifar_train_on_a_gpu(generated_images):
         job = TrainingJob(task=CIFAR_RESNET, workers=1, batch=2, steps=1, compute="constant:0 s")
         for task in ("mnist", "cifar10", ImageTask(data="mnist"), job.task):
             (run,) = lab.train(replace(job, task=task), "ddp").runs
-            assert 1 < run.final_loss < 5 and run.metric in (0, 0.5, 1)
+            assert 1 < run.final_loss < 5 and run.quality.metric in (0, 0.5, 1)
         assert torch.cuda.max_memory_allocated() > 4 * 11_000_000  # the weights of ResNet-18
 
     with_fake_gpus(work)
@@ -192,7 +192,7 @@ def test_full_recipe_starts_on_a_gpu(name, generated_images, monkeypatch):
         lab = TwoStepLab()
         with pytest.raises(Trained):
             experiment.run(lab)
-        assert lab.runs and all(math.isfinite(run.metric) for run in lab.runs)
+        assert lab.runs and all(math.isfinite(run.quality.metric) for run in lab.runs)
 
     experiment = load_experiment(name)
     monkeypatch.setattr(experiment, "run_recipe", train_and_stop)
@@ -282,4 +282,4 @@ def test_split_points_compose_to_the_model(name, num_parameters):
 )
 def test_short_run_learns(name, batch, metric, low, high):
     result = gt.train(f"{name}:decay_steps=40", steps=40, batch=batch, workers=1, engine="simulated")
-    assert low < result.metrics[metric] < high
+    assert low < result.quality.metrics[metric] < high

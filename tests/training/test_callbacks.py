@@ -116,12 +116,12 @@ def test_callbacks_steer_every_strategy_without_changing_it(name, tmp_path):
     recorder = Recorder({2: gt.Action.STOP})
     stopped = train(task, **options, steps=50, callbacks=recorder, out=tmp_path)
     assert recorder.events == [("start", 0), ("checkpoint", stopped.steps), ("end", stopped.steps)]
-    if stopped.effect == "exact" and name != "abs_sgd":
+    if stopped.setup.effect == "exact" and name != "abs_sgd":
         assert stopped.steps == 2
     assert 2 <= stopped.steps < 8
-    assert {metrics.step: metrics.loss for metrics in recorder.logged} == pytest.approx(stopped.losses)
+    assert {metrics.step: metrics.loss for metrics in recorder.logged} == pytest.approx(stopped.quality.losses)
     unwatched = train(task, **options, steps=stopped.steps)
-    assert stopped.losses == unwatched.losses
+    assert stopped.quality.losses == unwatched.quality.losses
 
 
 @pytest.mark.extended
@@ -131,7 +131,7 @@ def test_stopped_run_resumes_and_equals_an_uninterrupted_one(tmp_path):
     assert train(**options, callbacks=recorder).steps == 4
     resumed = train(**options, callbacks=recorder, resume=True)
     assert recorder.events == [("start", 0), ("checkpoint", 1), ("checkpoint", 4), ("end", 4), ("start", 4), ("end", 6)]
-    assert resumed.losses == train(strategy="parameter_server").losses
+    assert resumed.quality.losses == train(strategy="parameter_server").quality.losses
 
 
 def test_strategy_reports_its_own_metrics():
@@ -147,7 +147,7 @@ def test_mfu_agrees_with_the_flops_of_linear_layers():
     task = make_task(model=make_layers, optimizer=lambda model: torch.optim.SGD(model.parameters()), split_points=None)
     logged = []
     result = train(task, callbacks=logged.append)
-    peak = 2 * load_cluster(result.cluster).nodes[0].device.peak_flops_for_dtype("fp32")
+    peak = 2 * load_cluster(result.setup.cluster).nodes[0].device.peak_flops_for_dtype("fp32")
     flop_per_sample = 5 * (2 * 4 * 1000)  # three products for each layer, but the input needs no gradient
     assert logged[-1].mfu == pytest.approx(logged[-1].samples_per_second * flop_per_sample / peak, rel=0.01)
 
@@ -206,7 +206,7 @@ def test_callbacks_of_real_workers_run_in_the_calling_process(strategy, tmp_path
         assert recorder.events == [("start", 0), ("checkpoint", 2), ("checkpoint", 4), ("end", 4)]
     assert 4 <= result.steps < 10_000
     for metrics in recorder.logged:
-        assert metrics.loss == pytest.approx(result.losses[metrics.step])
+        assert metrics.loss == pytest.approx(result.quality.losses[metrics.step])
         assert metrics.peak_memory > 2**20 and metrics.mfu is None
 
 

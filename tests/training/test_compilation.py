@@ -102,6 +102,6 @@ def test_compiled_training_equals_eager_training(strategy, backend):
     train = partial(gt.train, make_task(backend), steps=3, batch=8)
     eager = train(engine="simulated", cluster="ethernet-10g")
     compiled = train(strategy=strategy, workers=2, compile=True, device="cpu")
-    assert compiled.losses == pytest.approx(eager.losses, rel=1e-5)
+    assert compiled.quality.losses == pytest.approx(eager.quality.losses, rel=1e-5)
     assert not [note for note in compiled.notes if "compil" in note]
     torch.testing.assert_close(compiled.model.state_dict(), eager.model.state_dict())

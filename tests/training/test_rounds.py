@@ -199,7 +199,7 @@ def test_loss_with_collectives_is_refused_if_workers_sit_out(strategy, events):
 
 def test_loss_may_communicate_if_every_worker_runs_a_client():
     result = train(regression(loss=communicating_loss, clients=5), "fedavg:period=2", 4, workers=2)
-    assert result.losses == train(regression(clients=5), "fedavg:period=2", 4, workers=2).losses
+    assert result.quality.losses == train(regression(clients=5), "fedavg:period=2", 4, workers=2).quality.losses
 
 
 def test_after_step_sees_the_gradients_at_the_end_of_a_round():
@@ -210,7 +210,7 @@ def test_after_step_sees_the_gradients_at_the_end_of_a_round():
 
 
 def test_period_fits_the_epochs_of_the_largest_client():
-    assert train(regression(), "fedavg:local_epochs=2", 6, workers=5).steps_per_period == 6
+    assert train(regression(), "fedavg:local_epochs=2", 6, workers=5).setup.steps_per_period == 6
     with pytest.raises(gt.GeartrainError, match=r"client \d+ has"):
         train(regression(clients=50), "fedavg:period=1,local_epochs=2", 2)
 
@@ -237,7 +237,7 @@ def test_local_batch_may_be_the_whole_data_of_the_largest_client():
 def test_steps_that_all_clients_sat_out_are_not_missing_after_a_resume(tmp_path):
     options = {"task": regression(), "strategy": "fedavg:period=4,local_epochs=1", "workers": 2, "out": tmp_path}
     first = train(steps=4, **options)
-    assert sorted(first.losses) == [1, 2]
+    assert sorted(first.quality.losses) == [1, 2]
     assert set(train(steps=8, resume=True, **options).notes) <= set(first.notes)
 
 
@@ -246,9 +246,9 @@ def test_held_out_data_of_all_clients_stands_in_for_eval_data():
     result = train(task, "fedavg:period=2", 4, workers=2, evaluate_every=2)
     together = ConcatDataset([client_data(client + 20) for client in range(6)])
     expected = loss(result.model, next(iter(DataLoader(together, len(together))))).item()
-    assert result.metrics["loss"] == pytest.approx(expected)
-    assert result.evaluations[4]["loss"] == pytest.approx(expected)
-    assert result.evaluations[2]["loss"] != pytest.approx(expected)
+    assert result.quality.metrics["loss"] == pytest.approx(expected)
+    assert result.quality.evaluations[4]["loss"] == pytest.approx(expected)
+    assert result.quality.evaluations[2]["loss"] != pytest.approx(expected)
 
 
 def test_comparison_does_not_advise_clients_to_pool_their_data():
@@ -300,7 +300,9 @@ def test_only_drawn_workers_compute_and_communicate():
     drawn = draw(8, 2, 0, 0) + draw(8, 2, 0, 1)
     assert sorted(seen) == sorted(3 * drawn)
     idle = set(range(8)) - set(drawn) - {0, 1}  # the first two hand out the initial model
-    assert idle and all(result.ranks[rank]["bytes_sent"] == 4 for rank in idle)  # tells the server that it has ended
+    assert idle and all(
+        result.nodes.ranks[rank]["bytes_sent"] == 4 for rank in idle
+    )  # tells the server that it has ended
 
 
 def test_clients_are_loaded_only_when_drawn():
@@ -348,12 +350,12 @@ def test_state_follows_its_client_also_to_other_workers(tmp_path):
         for client in cohort:
             visits[client] += 1
         expected = sum(visits[client] for client in cohort) / len(cohort)
-        assert result.strategy_metrics["visits"][index + 1] == pytest.approx(expected)
+        assert result.quality.strategy_metrics["visits"][index + 1] == pytest.approx(expected)
 
 
 def step_time(strategy, step):
     """Return when `step` ends in a run without events."""
-    return train(regression(), strategy, step, evaluate=False).loss_times[step]
+    return train(regression(), strategy, step, evaluate=False).timing.loss_times[step]
 
 
 @pytest.mark.extended
@@ -370,7 +372,7 @@ def test_resumes_exactly(tmp_path, clients, options, has_events):
     whole = train(task, strategy, 18, events=events)
     train(task, strategy, 7, events=events, out=tmp_path, checkpoint_every=7)
     resumed = train(task, strategy, 18, events=events, out=tmp_path, resume=True)
-    assert resumed.losses == whole.losses
+    assert resumed.quality.losses == whole.quality.losses
     assert torch.equal(weights(resumed.model), weights(whole.model))
 
 
@@ -403,8 +405,8 @@ def test_rounds_without_a_dead_client_equal_a_plain_loop():
     result = train(regression(), strategy, 9, events=[InjectedFault(at=time, node=0, action="dies")])
     expected = plain_fedavg([[0, 1, 2, 3], [1, 2, 3], [1, 2, 3]], 1, keeps_momentum=True)
     torch.testing.assert_close(weights(result.model), expected, rtol=1e-6, atol=1e-7)
-    assert result.loss_times[7] > time + 0.01  # the time to notice it
-    assert list(result.lost_workers) == [0]
+    assert result.timing.loss_times[7] > time + 0.01  # the time to notice it
+    assert list(result.nodes.lost_workers) == [0]
 
 
 def test_client_that_joins_gets_the_model_over_the_network():
@@ -413,7 +415,7 @@ def test_client_that_joins_gets_the_model_over_the_network():
     result = train(regression(), strategy, 9, events=events)
     expected = plain_fedavg([[1, 2, 3], [0, 1, 2, 3], [0, 1, 2, 3]], 1, keeps_momentum=True)
     torch.testing.assert_close(weights(result.model), expected, rtol=1e-6, atol=1e-7)
-    assert result.ranks[1]["bytes_sent"] - result.ranks[2]["bytes_sent"] >= 4 * 8
+    assert result.nodes.ranks[1]["bytes_sent"] - result.nodes.ranks[2]["bytes_sent"] >= 4 * 8
 
 
 @pytest.mark.extended
@@ -438,14 +440,19 @@ def test_members_agree_after_much_churn(strategy):
     task = regression(eval_data=client_data(0), ema_decay=0.5)
     cluster = CLUSTER.model_copy(update={"events": tuple(events), "recovery": RecoveryTimes(detect=interval / 9)})
     result = train(task, strategy, 40, cluster=cluster, evaluate_every=4)
-    assert result.steps == 40 and len(result.evaluations) == 10 and len(result.events) > 4 and not result.restarts
-    assert result.metrics["loss"] == pytest.approx(loss(result.model, client_data(0).tensors).item())
-    assert result.metrics["loss"] < 9
+    assert (
+        result.steps == 40
+        and len(result.quality.evaluations) == 10
+        and len(result.nodes.events) > 4
+        and not result.restarts
+    )
+    assert result.quality.metrics["loss"] == pytest.approx(loss(result.model, client_data(0).tensors).item())
+    assert result.quality.metrics["loss"] < 9
 
 
 def test_run_waits_while_nobody_is_available():
     events = [InjectedFault(at=1e-9, node="all", action="leaves for 5 s")]
-    assert train(regression(), "fedavg:period=2", 8, events=events).training_time > 5
+    assert train(regression(), "fedavg:period=2", 8, events=events).timing.training_time > 5
     with pytest.raises(RankFailed, match="none will come back"):
         train(regression(), "fedavg:period=2", 8, events=[InjectedFault(at=1e-9, node="all", action="leaves")])
 
@@ -459,7 +466,7 @@ def test_each_client_is_evaluated_on_its_own_held_out_data():
     task = regression(clients=6, eval_partition=lambda client: client_data(client + 20))
     result = train(task, "fedavg:period=2", 4)
     expected = [loss(result.model, client_data(client + 20).tensors).item() for client in range(6)]
-    assert [result.client_metrics[client]["loss"] for client in range(6)] == pytest.approx(expected)
+    assert [result.quality.client_metrics[client]["loss"] for client in range(6)] == pytest.approx(expected)
 
 
 def test_own_model_of_each_client_is_evaluated_on_its_held_out_data():
@@ -470,14 +477,14 @@ def test_own_model_of_each_client_is_evaluated_on_its_held_out_data():
         loss(model, client_data(5 * client + 1)[:LOCAL_BATCH]).backward()
         build_optimizer(model).step()
         expected = loss(model, client_data(client).tensors).item()
-        assert result.client_replica_metrics[client]["loss"] == pytest.approx(expected)
+        assert result.quality.client_replica_metrics[client]["loss"] == pytest.approx(expected)
 
 
 def test_single_worker_trains_on_the_samples_of_all_clients_together():
     data = ConcatDataset([client_data(0), client_data(1)])
     result = train(regression(train_data=data, partition=[[0, 1], [3, 5]]), "single", 1, workers=1)
     batch = next(iter(DataLoader(data, batch_sampler=[[0, 1, 3, 5]])))
-    assert result.losses[1] == pytest.approx(loss(build(), batch).item())
+    assert result.quality.losses[1] == pytest.approx(loss(build(), batch).item())
 
 
 def test_single_worker_without_train_data_draws_a_client_for_each_step():
@@ -486,7 +493,7 @@ def test_single_worker_without_train_data_draws_a_client_for_each_step():
     for step in range(3):
         data = client_data(draw(6, 1, 0, step)[0])
         batch = data[torch.arange(LOCAL_BATCH) % len(data)]
-        assert result.losses[step + 1] == pytest.approx(loss(build(), batch).item())
+        assert result.quality.losses[step + 1] == pytest.approx(loss(build(), batch).item())
 
 
 def test_each_page_of_the_documentation_is_a_client(monkeypatch):

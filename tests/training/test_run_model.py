@@ -44,10 +44,10 @@ def loss_of(model):
     ],
 )
 def test_curve_and_saved_model_equal_the_run_that_stops_there(strategy):
-    curve = train(classifier(), strategy, 5, evaluate_every=3).evaluations
+    curve = train(classifier(), strategy, 5, evaluate_every=3).quality.evaluations
     stopped = train(classifier(), strategy, 3)
-    assert curve[3]["loss"] == pytest.approx(stopped.metrics["loss"], rel=1e-5)
-    assert loss_of(stopped.model) == pytest.approx(stopped.metrics["loss"], rel=1e-5)
+    assert curve[3]["loss"] == pytest.approx(stopped.quality.metrics["loss"], rel=1e-5)
+    assert loss_of(stopped.model) == pytest.approx(stopped.quality.metrics["loss"], rel=1e-5)
     # Each worker has seen only its own class, and all of it.
     torch.testing.assert_close(stopped.model[0].running_mean, INPUTS.mean(0))
 
@@ -61,9 +61,9 @@ def test_evaluation_changes_neither_times_nor_training(tmp_path):
     )
     plain = train(classifier(), "dpsgd", 6, cluster=cluster)
     evaluated = train(classifier(), "dpsgd", 6, cluster=cluster, evaluate_every=2)
-    assert evaluated.losses == plain.losses
-    assert evaluated.loss_times == plain.loss_times
-    assert evaluated.link_bytes == plain.link_bytes
+    assert evaluated.quality.losses == plain.quality.losses
+    assert evaluated.timing.loss_times == plain.timing.loss_times
+    assert evaluated.traffic.link_bytes == plain.traffic.link_bytes
 
 
 def drifting_task():
@@ -86,10 +86,10 @@ def drifting_task():
 def test_replicas_are_reported_where_they_differ(engine):
     options = {"engine": engine, "cluster": "local" if engine == "real" else "ethernet-100m", "workers": 2}
     result = train(drifting_task(), "local_sgd:period=2", 3, evaluate_every=1, **options)
-    assert [metrics["weight"] for metrics in result.evaluations.values()] == [1.5, 1.5, 1.5]
-    assert list(result.replica_metrics) == [1, 3]
-    assert result.replica_metrics[3]["weight"] == {"mean": 1.5, "worst": 0.5, "spread": 1.0}
-    assert result.replica_metrics[3]["error"]["worst"] == 2.5
+    assert [metrics["weight"] for metrics in result.quality.evaluations.values()] == [1.5, 1.5, 1.5]
+    assert list(result.quality.replica_metrics) == [1, 3]
+    assert result.quality.replica_metrics[3]["weight"] == {"mean": 1.5, "worst": 0.5, "spread": 1.0}
+    assert result.quality.replica_metrics[3]["error"]["worst"] == 2.5
 
 
 def test_workers_end_together_if_the_last_step_meets_the_target():
@@ -97,14 +97,14 @@ def test_workers_end_together_if_the_last_step_meets_the_target():
     comparison = gt.compare(
         task=drifting_task(), strategies="local_sgd:period=10", steps=10, target_metric=1, **options
     )
-    assert [(result.error, result.steps_to_target) for result in comparison.results] == [(None, 10)]
+    assert [(result.error, result.quality.steps_to_target) for result in comparison.results] == [(None, 10)]
 
 
 def test_checkpoint_holds_the_mean_and_each_replica_resumes_from_its_own(tmp_path):
     options = {"evaluate_every": 3, "keep_best": "loss", "out": tmp_path}
     first = train(classifier(), "dpsgd", 3, **options)
-    assert loss_of(first.best_model) == pytest.approx(first.evaluations[3]["loss"], rel=1e-5)
+    assert loss_of(first.best_model) == pytest.approx(first.quality.evaluations[3]["loss"], rel=1e-5)
     resumed = train(classifier(), "dpsgd", 6, resume=True, **options)
     whole = train(classifier(), "dpsgd", 6, evaluate_every=3)
-    assert resumed.losses == whole.losses
-    assert resumed.replica_metrics == whole.replica_metrics
+    assert resumed.quality.losses == whole.quality.losses
+    assert resumed.quality.replica_metrics == whole.quality.replica_metrics

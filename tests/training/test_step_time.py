@@ -68,5 +68,5 @@ def test_real_workers_measure_their_shares_again_on_resume_and_stay_exact(tmp_pa
     assert shares(first)[0] > shares(first)[1]
     assert shares(second)[0] < shares(second)[1]
     model, losses = train_plain(4)
-    assert second.losses == pytest.approx(losses, rel=1e-5)
+    assert second.quality.losses == pytest.approx(losses, rel=1e-5)
     torch.testing.assert_close(second.model.state_dict(), model.state_dict())

@@ -11,6 +11,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.reports.page import report_html
 from geartrain.training import strategy_api as api
 from geartrain.training.results.loader import read_runs
+from geartrain.training.trace.run_files import to_jsonable
 from tests.conformance.tasks import CurveFitTask
 
 SIMULATED = {"workers": 2, "batch": 8, "cluster": "ethernet-10g"}
@@ -50,23 +51,25 @@ def train(steps, **options):
 
 
 def test_shared_numbers_depend_on_the_step_and_the_seed_but_not_on_the_rank_or_a_resume(tmp_path):
-    whole = train(4).strategy_metrics
+    whole = train(4).quality.strategy_metrics
     assert set(whole["disagreement"].values()) == {0}
     assert len(set(whole["draw"].values())) == 4
-    assert train(4, seed=1).strategy_metrics["draw"] != whole["draw"]
+    assert train(4, seed=1).quality.strategy_metrics["draw"] != whole["draw"]
     train(2, out=tmp_path)
-    assert train(4, out=tmp_path, resume=True).strategy_metrics == whole
+    assert train(4, out=tmp_path, resume=True).quality.strategy_metrics == whole
 
 
 def test_metrics_of_a_training_reach_callbacks_and_reports(tmp_path):
     logged = []
     result = train(3, out=tmp_path / "run", callbacks=logged.append, log_every=1)
     expected = {1: 1.5, 2: 2.5, 3: 3.5}
-    assert result.as_json()["strategy_metrics"]["rank_plus_step"] == expected
-    assert {metrics.step: metrics.strategy_metrics["draw"] for metrics in logged} == result.strategy_metrics["draw"]
+    assert result.as_json()["quality"]["strategy_metrics"]["rank_plus_step"] == to_jsonable(expected)
+    assert {metrics.step: metrics.strategy_metrics["draw"] for metrics in logged} == result.quality.strategy_metrics[
+        "draw"
+    ]
     assert "rank_plus_step 3.50" in " ".join(str(result).split())
     assert "rank_plus_step" in result.to_html()
-    assert read_runs([tmp_path / "run"], pytest.fail)[0].strategy_metrics == result.strategy_metrics
+    assert read_runs([tmp_path / "run"], pytest.fail)[0].quality.strategy_metrics == result.quality.strategy_metrics
     gt.export(tmp_path / "run", to=f"csv:{tmp_path / 'tables'}")
     rows = csv.DictReader((tmp_path / "tables" / "steps.csv").read_text().splitlines())
     assert [float(row["strategy/rank_plus_step"]) for row in rows] == list(expected.values())

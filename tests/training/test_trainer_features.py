@@ -108,7 +108,7 @@ def test_collectives_in_the_loss_reach_the_other_shards_of_the_batch(strategy, w
     plain_loss = partial(contrastive, torch.clone)
     expected, _ = plain_loop(plain_loss)
     assert_close(result.model.state_dict(), expected.state_dict())
-    assert_close(result.metrics["loss"], plain_loss(expected, DATA).item())
+    assert_close(result.quality.metrics["loss"], plain_loss(expected, DATA).item())
 
 
 def test_model_is_saved_if_the_final_evaluation_fails(tmp_path):
@@ -166,7 +166,7 @@ def test_average_and_plateau_schedule_resume_as_a_plain_loop(first, second, tmp_
     _, expected = plain_loop(plateau=True)
     assert_close(result.model.state_dict(), expected.state_dict())
     assert_close(result.best_model.state_dict(), expected.state_dict())
-    assert_close(result.metrics["loss"], squared_error(expected, DATA).item())
+    assert_close(result.quality.metrics["loss"], squared_error(expected, DATA).item())
 
 
 def test_plateau_schedule_follows_the_training_set_once_per_epoch_by_default():

@@ -97,7 +97,7 @@ class TrainManyResult:
         total = len(self.results) + len(self.errors)
         lines = [f"Trained {len(self.results)} of {total} model(s) in {format_time(self.total_time)}."]
         for name, result in self.results.items():
-            quality = format_metrics(result.metrics) or f"training loss {result.final_loss:.3g}"
+            quality = format_metrics(result.quality.metrics) or f"training loss {result.final_loss:.3g}"
             lines.append(f"  {name}: {quality}")
             lines += [f"    warning: {warning}" for warning in result.warnings]
         for name, error in self.errors.items():
@@ -361,12 +361,9 @@ def _finish_model(model: _Model, trained: TrainedModel) -> RunResult:
     worker = trained.worker_result
     steps = model.options.steps
     first_logged_step = steps + 1 - len(worker.losses)
-    result = model.result.replace(
-        steps=steps,
-        losses=model.result.losses | dict(enumerate(worker.losses, first_logged_step)),
-        step_time=trained.step_time,
-        timed_steps=steps - model.result.steps,
-    )
+    result = model.result.replace(steps=steps)
+    result = result.with_quality(losses=model.result.quality.losses | dict(enumerate(worker.losses, first_logged_step)))
+    result = result.with_timing(step_time=trained.step_time, timed_steps=steps - model.result.steps)
     result = result.replace(notes=(*result.notes, *worker.data_notes))
     result = with_worker_result(result, worker)
     if not model.options.shapes_only:

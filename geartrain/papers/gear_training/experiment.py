@@ -112,7 +112,7 @@ def _encoder_table(outcome: Outcome) -> ResultTable:
     rows = []
     for name, trained in outcome.runs.items():
         work = "-" if name == ASYNC else f"{100 * _encoder_work(trained) / _encoder_work(outcome.runs['exact']):.0f}"
-        recall = fmean(run.metrics.get("recall_new", math.nan) for run in trained.runs)
+        recall = fmean(run.quality.metrics.get("recall_new", math.nan) for run in trained.runs)
         rows.append([name, work, f"{recall:.3f}"])
     return ResultTable("The recommender's encoder", ["method", "work [%]", "recall of new items"], rows)
 
@@ -121,7 +121,7 @@ def _encoder_work(trained: TrainedRuns) -> float:
     """Return the encoder's work in a whole run, in forward passes of one item."""
     totals = []
     for run in trained.runs:
-        forwards = sum(run.strategy_metrics["items_encoded"].values())
-        backwards = sum(run.strategy_metrics["items_backpropagated"].values())
+        forwards = sum(run.quality.strategy_metrics["items_encoded"].values())
+        backwards = sum(run.quality.strategy_metrics["items_backpropagated"].values())
         totals.append(forwards + BACKWARD_COST * backwards)
     return fmean(totals)

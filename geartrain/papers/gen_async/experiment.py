@@ -110,7 +110,7 @@ def _gaps(trained: TrainedRuns) -> list[float]:
 
 
 def _training_accuracies(trained: TrainedRuns) -> list[float]:
-    return [result.metrics.get("training_accuracy", math.nan) for result in trained.runs]
+    return [result.quality.metrics.get("training_accuracy", math.nan) for result in trained.runs]
 
 
 def _twin_distances(lab: Lab, strategy: str) -> list[float]:

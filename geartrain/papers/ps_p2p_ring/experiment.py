@@ -121,9 +121,9 @@ def _emulate(lab: Lab) -> StepTimes:
         raise KeyboardInterrupt
     times: StepTimes = {name: {} for name in STRATEGIES}
     for result in comparison.results:
-        if result.error or result.step_time is None:
-            raise RunError(result.error or f"{result.description} timed no step")
-        times[names[result.strategy]][result.workers] = result.step_time
+        if result.error or result.timing.step_time is None:
+            raise RunError(result.error or f"{result.setup.description} timed no step")
+        times[names[result.setup.strategy]][result.setup.workers] = result.timing.step_time
     return times
 
 

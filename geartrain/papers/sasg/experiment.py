@@ -67,6 +67,6 @@ def _uploads_per_step(trained: TrainedRuns) -> list[float]:
     """Return the mean number of workers that upload in a step, for each seed."""
     rates = []
     for run in trained.runs:
-        total = sum(counts.get("uploads", 0) for counts in run.counts.values())
+        total = sum(counts.get("uploads", 0) for counts in run.nodes.counts.values())
         rates.append(total / max(1, run.steps))
     return rates

@@ -126,14 +126,14 @@ def option_values(strategy: Strategy) -> dict[str, float]:
 def run_values(run: RunResult) -> dict[str, float]:
     """Return the losses, the traffic and the times of a run. An accuracy is left out, since rounding makes it jump."""
     values = {
-        "mean training loss": fmean(run.losses.values()) if run.losses else None,
+        "mean training loss": fmean(run.quality.losses.values()) if run.quality.losses else None,
         "last training loss": run.final_loss,
-        "held-out loss": run.evaluation_loss,
+        "held-out loss": run.quality.evaluation_loss,
         # These leave out the first step, in which PyTorch's pipelines send what differs between its versions.
-        "bytes that a worker sends in a step": run.bytes_sent_per_rank,
-        "bytes that the busiest rank sends in a step": run.max_bytes_sent,
-        "simulated seconds of a step": run.step_time,
-        "predicted seconds of a step": run.analytical_step_time,
+        "bytes that a worker sends in a step": run.traffic.bytes_sent_per_rank,
+        "bytes that the busiest rank sends in a step": run.traffic.max_bytes_sent,
+        "simulated seconds of a step": run.timing.step_time,
+        "predicted seconds of a step": run.timing.analytical_step_time,
     }
     return {name: float(value) for name, value in values.items() if value is not None and math.isfinite(value)}
 

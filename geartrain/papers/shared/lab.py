@@ -145,17 +145,17 @@ class TrainedRuns:
 
     @property
     def lr_scale(self) -> float:
-        return self.runs[0].lr_scale or 1.0
+        return self.runs[0].setup.lr_scale or 1.0
 
     @property
     def metrics(self) -> list[float]:
         """The main metric of the returned model on held-out data, or NaN if training diverged."""
-        return [math.nan if run.diverged or run.metric is None else run.metric for run in self.runs]
+        return [math.nan if run.diverged or run.quality.metric is None else run.quality.metric for run in self.runs]
 
     @property
     def lower_is_better(self) -> bool:
         """Whether the main metric is a loss."""
-        return any(_metric_sign(run) < 0 for run in self.runs if run.metrics)
+        return any(_metric_sign(run) < 0 for run in self.runs if run.quality.metrics)
 
     @property
     def has_diverged(self) -> bool:
@@ -170,7 +170,7 @@ class TrainedRuns:
     @property
     def step_time(self) -> float:
         """The mean simulated seconds of a step of the task itself, or infinity if a run diverged before any."""
-        return fmean(run.step_time or math.inf for run in self.runs)
+        return fmean(run.timing.step_time or math.inf for run in self.runs)
 
     def steps_to_reach(self, *targets: float) -> list[float]:
         """Return the steps to a value of the main metric.
@@ -183,7 +183,7 @@ class TrainedRuns:
             if run.diverged:
                 found.append(math.inf)
                 continue
-            values = {step: metrics[run.metric_name] for step, metrics in run.evaluations.items()}
+            values = {step: metrics[run.quality.metric_name] for step, metrics in run.quality.evaluations.items()}
             values[run.steps] = final  # the returned model, rather than a replica
             sign = _metric_sign(run)
             points = [(step, sign * value) for step, value in sorted(values.items())]
@@ -194,8 +194,8 @@ class TrainedRuns:
         """Return the main metric of the first seed at each evaluation, against the steps times `step_time`."""
         run = self.runs[0]
         points = []
-        for step, metrics in sorted(run.evaluations.items()):
-            points.append((step * step_time, metrics.get(run.metric_name, math.nan)))
+        for step, metrics in sorted(run.quality.evaluations.items()):
+            points.append((step * step_time, metrics.get(run.quality.metric_name, math.nan)))
         return points
 
 
@@ -287,7 +287,7 @@ class Lab:
             raise KeyboardInterrupt
         (result,) = results.results
         if result.error and not result.diverged:
-            raise RunError(f"{result.description} failed: {result.error}")
+            raise RunError(f"{result.setup.description} failed: {result.error}")
         return TrainedRuns([result])
 
     def train_tuned(self, name: str, job: TrainingJob, strategy: str, target: float | None = None) -> TrainedRuns:
@@ -329,7 +329,7 @@ class Lab:
         job = replace(job, lr_scale=lr_scale)
 
         def train(seed: int) -> RunResult:
-            return self.train(job, strategy, seed).runs[0].replace(lr_scale=lr_scale)
+            return self.train(job, strategy, seed).runs[0].with_setup(lr_scale=lr_scale)
 
         if self._folder is None:
             return TrainedRuns([train(seed) for seed in seeds])
@@ -358,7 +358,7 @@ class Lab:
 
 
 def _metric_sign(run: RunResult) -> int:
-    return -1 if is_lower_better(run.metric_name, run.lower_is_better) else 1
+    return -1 if is_lower_better(run.quality.metric_name, run.setup.lower_is_better) else 1
 
 
 def _cost(trained: TrainedRuns, target: float | None) -> tuple[float, float]:

@@ -199,7 +199,7 @@ class Outcome:
 
     def sample_ratios(self, name: str, baseline: str = "exact") -> list[float]:
         """Return the baseline's samples to the target over those of `name`."""
-        batch_ratio = self.runs[baseline].runs[0].batch / self.runs[name].runs[0].batch
+        batch_ratio = self.runs[baseline].runs[0].setup.batch / self.runs[name].runs[0].setup.batch
         return [batch_ratio * ratio for ratio in speedups(self.steps(baseline), self.steps(name))]
 
     def check_speedup(
@@ -227,9 +227,13 @@ class Outcome:
         """
         steps = self._schedule_steps(baseline) * self.step_times[baseline] / self.step_times[name]
         while True:
-            affordable = [runs for runs in self.longer_runs.get(name, []) if is_tie(steps, runs.runs[0].max_steps)]
+            affordable = [
+                runs for runs in self.longer_runs.get(name, []) if is_tie(steps, runs.runs[0].setup.max_steps)
+            ]
             runs = affordable[-1] if affordable else self.runs[name]
-            check = self._parity(name, baseline, runs, f" after {runs.runs[0].max_steps:,} steps" if affordable else "")
+            check = self._parity(
+                name, baseline, runs, f" after {runs.runs[0].setup.max_steps:,} steps" if affordable else ""
+            )
             if check.effect == "seen" or not self._lengthen(lab, name, steps):
                 return check
 
@@ -244,7 +248,7 @@ class Outcome:
             task = method.task or self.recipe.task
             step_time = format_number(1e3 * self.step_times[name]) if name in self.step_times else "-"
             for runs in self._schedules(name):
-                label = name if runs is self.runs[name] else f"{name}, {runs.runs[0].max_steps:,} steps"
+                label = name if runs is self.runs[name] else f"{name}, {runs.runs[0].setup.max_steps:,} steps"
                 rate = f"{runs.lr_scale:g}x"
                 if hasattr(task, "lr") and hasattr(self.recipe.task, "lr"):  # so that the rows are comparable
                     rate = f"{runs.lr_scale * task.lr:.3g}"
@@ -265,7 +269,7 @@ class Outcome:
             curves = {name: self._schedules(name)[-1].curve(self.step_times[name]) for name in self.runs}
         else:
             x = ChartAxis(title="training samples")
-            curves = {name: runs.curve(runs.runs[0].batch) for name, runs in self.runs.items()}
+            curves = {name: runs.curve(runs.runs[0].setup.batch) for name, runs in self.runs.items()}
         y = ChartAxis(title=self._metric_name, include_zero=False)
         return LinePlot(self.recipe.title, x, y, curves, self.target)
 
@@ -288,7 +292,7 @@ class Outcome:
         return self.recipe.training_job(self.recipe.methods[name]).steps
 
     def _longest_steps(self, name: str) -> int:
-        return self._schedules(name)[-1].runs[0].max_steps
+        return self._schedules(name)[-1].runs[0].setup.max_steps
 
     def _reaches_target(self, name: str) -> bool:
         return math.isfinite(max(self.steps(name)))
@@ -331,7 +335,7 @@ class Outcome:
 
     @property
     def _metric_name(self) -> str:
-        names = [runs.runs[0].metric_name for runs in self.runs.values() if runs.runs[0].metrics]
+        names = [runs.runs[0].quality.metric_name for runs in self.runs.values() if runs.runs[0].quality.metrics]
         return names[0].replace("_", " ") if names else "metric"
 
 

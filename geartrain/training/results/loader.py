@@ -146,12 +146,12 @@ def _take_runs_of_comparison(folder: Path, saved: dict[Path, RunResult]) -> dict
             raise TaskError(f"{str(folder / GRID_FILE)!r} is not a valid description of a grid: {name!r} is no folder")
         run = saved.pop(folder / name, None)
         # When a run gets more steps, the result of the shorter run stays until the longer one starts.
-        if run is None or (run.max_steps < setup.max_steps and run.time_to_target is None):
+        if run is None or (run.setup.max_steps < setup.max_steps and run.timing.time_to_target is None):
             run = RunResult.missing(setup)
-        runs[folder / name] = run.replace(baseline=baselines.get(run.baseline_name))
+        runs[folder / name] = run.replace(baseline=baselines.get(run.setup.baseline_name))
     # Runs from before a change in the number of workers were continued by others, and would distort the ranking.
     for path, run in list(saved.items()):
-        if path.parent == folder and run.command == "compare" and run.workers in grid.earlier_workers:
+        if path.parent == folder and run.setup.command == "compare" and run.setup.workers in grid.earlier_workers:
             del saved[path]
     return runs
 

@@ -128,33 +128,33 @@ def _unique_run_names(folders: Iterable[Path]) -> list[str]:
 def run_config(run: RunResult) -> Row:
     """Return the options by which a tracker lists a run."""
     return {
-        "strategy": run.label,
-        "cluster": run.cluster,
-        "engine": run.engine,
-        "workers": run.workers,
-        "subject": run.task,
-        "batch": run.samples_per_step,
-        "seed": run.seed,
+        "strategy": run.setup.label,
+        "cluster": run.setup.cluster,
+        "engine": run.setup.engine,
+        "workers": run.setup.workers,
+        "subject": run.setup.task,
+        "batch": run.setup.samples_per_step,
+        "seed": run.setup.seed,
     }
 
 
 def run_summary(run: RunResult) -> dict[str, float]:
     """Return the numbers that sum up a finished run."""
-    values = {**run.record(), "timed_steps": run.timed_steps, "max_bytes_sent": run.max_bytes_sent}
+    values = {**run.record(), "timed_steps": run.timing.timed_steps, "max_bytes_sent": run.traffic.max_bytes_sent}
     config = run_config(run)
     return {name: float(value) for name, value in values.items() if _is_number(value) and name not in config}
 
 
 def _step_rows(run: RunResult) -> list[Row]:
     """Return one row per step, counted from 0 as in steps.jsonl. Steps before a resume may have only a loss."""
-    services = {rank["rank"] for rank in run.ranks if rank["role"] != "worker"}
+    services = {rank["rank"] for rank in run.nodes.ranks if rank["role"] != "worker"}
     records_by_step: dict[int, list[Mapping[str, Any]]] = {}
     for record in read_step_records(run):
         if record["rank"] not in services:
             records_by_step.setdefault(record["step"], []).append(record)
 
     rows = []
-    for step in sorted({*records_by_step, *(number - 1 for number in run.losses)}):
+    for step in sorted({*records_by_step, *(number - 1 for number in run.quality.losses)}):
         row: Row = {"step": step}
         records = records_by_step.get(step)
         if records:
@@ -163,11 +163,11 @@ def _step_rows(run: RunResult) -> list[Row]:
             for phase in ("compute", "exposed_communication", "wait"):
                 row[phase] = slowest.get(phase)
             row["bytes_sent"] = sum(record.get("bytes") or 0 for record in records) / len(records)
-        row["loss"] = run.losses.get(step + 1)
-        row["training_time"] = run.loss_times.get(step + 1)
-        for name, value in run.evaluations.get(step + 1, {}).items():
+        row["loss"] = run.quality.losses.get(step + 1)
+        row["training_time"] = run.timing.loss_times.get(step + 1)
+        for name, value in run.quality.evaluations.get(step + 1, {}).items():
             row[f"eval_{name}"] = value
-        for name, values in run.strategy_metrics.items():
+        for name, values in run.quality.strategy_metrics.items():
             row[f"strategy/{name}"] = values.get(step + 1)
         rows.append({name: value for name, value in row.items() if _is_number(value)})
     return rows

@@ -177,16 +177,16 @@ class Chooser:
 def hint_notes(run: Run, options: RunOptions, result: RunResult) -> list[str]:
     """Return what `auto` would have gained, if most of the step of the finished run was communication."""
     strategy = run.strategy
-    if not isinstance(strategy, GivesHint) or run.task is None or not result.step_time:
+    if not isinstance(strategy, GivesHint) or run.task is None or not result.timing.step_time:
         return []
     split = StepSplit(
-        compute=result.step_time - result.exposed_communication,
-        communication=result.exposed_communication,
+        compute=result.timing.step_time - result.timing.exposed_communication,
+        communication=result.timing.exposed_communication,
         on_gpu=run.engine == "real" and select_device(options.device, run.workers) == "cuda",
     )
     if run.engine == "simulated":
         split = replace(split, on_gpu=run.cluster.nodes[0].device.efficiency_profile is not None)
-    is_short = _is_too_short(options.steps, result.step_time, _is_on_one_machine(run))
+    is_short = _is_too_short(options.steps, result.timing.step_time, _is_on_one_machine(run))
     if not split.is_mostly_communication or (run.engine == "real" and is_short):
         return []
     text = strategy.hint(build_meta_model(run.task), split, run.workers, run.task, options.steps)

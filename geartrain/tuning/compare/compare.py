@@ -157,7 +157,7 @@ def compare(
 
     Example:
         >>> found = compare(workload="alexnet", cluster="ethernet-10g", strategies=["ddp", "dear"], workers=2)
-        >>> [round(result.step_time, 4) for result in found.results]
+        >>> [round(result.timing.step_time, 4) for result in found.results]
         [0.206, 0.1996]
     """
     check_executor(executor, engine, jobs)

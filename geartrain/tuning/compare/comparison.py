@@ -75,7 +75,7 @@ class Comparison(Result):
 
     def _results_of_all_runs(self) -> list[RunResult]:
         """Return `results`, with a placeholder for each run that did not start. The folder reads back the same."""
-        started = {folder_name(result): result for result in (*self.results, *self.one_worker_results)}
+        started = {folder_name(result.setup): result for result in (*self.results, *self.one_worker_results)}
         return [started.get(name) or RunResult.missing(setup) for name, setup in self.grid.setups.items()]
 
     def plot(self, x: Axis | None = None, y: Quality | None = None, *, cluster: str | None = None) -> Figure:
@@ -205,10 +205,10 @@ class Comparison(Result):
         for result in self.results:
             for note in result.notes:
                 if note not in result.warnings:  # the verdict shows those
-                    same = [run for run in self.results if run.strategy == result.strategy]
-                    name = result.strategy
+                    same = [run for run in self.results if run.setup.strategy == result.setup.strategy]
+                    name = result.setup.strategy
                     if not all(note in run.notes for run in same):
-                        name = result.replace(seed_varies=False, lr_scale=None).description
+                        name = result.setup.replace(seed_varies=False, lr_scale=None).description
                     lines.append(f"{name}: {note}")
         lines = list(dict.fromkeys(lines))
         lines += self.write_errors
@@ -226,10 +226,12 @@ class Comparison(Result):
         for result in started:
             error = result.error
             if result.interrupted:
-                error = f"stopped after {result.steps} of {result.max_steps} steps ({error})"
+                error = f"stopped after {result.steps} of {result.setup.max_steps} steps ({error})"
             if error:
-                names_by_error.setdefault(error, []).append(result.description)
-        if any(result.step_time is not None for result in self.results):  # otherwise there is no efficiency to miss
+                names_by_error.setdefault(error, []).append(result.setup.description)
+        if any(
+            result.timing.step_time is not None for result in self.results
+        ):  # otherwise there is no efficiency to miss
             for name, error in self.baseline_errors.items():
                 names_by_error.setdefault(error, []).append(f"one worker alone on {name}")
         lines = [f"{'; '.join(names)}: {error}" for error, names in names_by_error.items()]
@@ -241,15 +243,15 @@ class Comparison(Result):
     def _lost_worker_messages(self) -> list[str]:
         lines = []
         for result in self.results:
-            for worker, reason in result.lost_workers.items():
-                lines.append(f"{result.description}: worker {worker} {reason}; the others continued without it")
+            for worker, reason in result.nodes.lost_workers.items():
+                lines.append(f"{result.setup.description}: worker {worker} {reason}; the others continued without it")
         return lines
 
 
 def _is_one_worker_extrapolated(verdict: Verdict) -> bool:
     if verdict.one_worker is None or verdict.scope.basis != "time to target":
         return False
-    return verdict.one_worker.runs[0].training_time is None
+    return verdict.one_worker.runs[0].timing.training_time is None
 
 
 def _table_rows(trials: Sequence[Trial], verdicts: Sequence[Verdict]) -> list[Trial]:
@@ -257,7 +259,7 @@ def _table_rows(trials: Sequence[Trial], verdicts: Sequence[Verdict]) -> list[Tr
     rows = []
     for verdict in verdicts:
         order = [*verdict.scope.ranked, *verdict.scope.unranked]
-        on_cluster = [trial for trial in trials if trial.runs[0].cluster == verdict.scope.cluster]
+        on_cluster = [trial for trial in trials if trial.runs[0].setup.cluster == verdict.scope.cluster]
         if verdict.one_worker:
             rows.append(verdict.one_worker)
         rows += sorted(on_cluster, key=lambda trial: (trial.workers, order.index(trial.strategy)))
@@ -269,9 +271,9 @@ def _with_bold_winners(table: Table, runs: Sequence[RunResult], verdicts: Sequen
     winning_runs = set()
     for verdict in verdicts:
         if verdict.outcome == "winner":
-            winning_runs |= {folder_name(run) for run in verdict.ranking[0].runs}
+            winning_runs |= {folder_name(run.setup) for run in verdict.ranking[0].runs}
     for row, run in zip(table.rows, runs, strict=False):  # a table whose columns are all empty has no rows
-        if folder_name(run) in winning_runs:
+        if folder_name(run.setup) in winning_runs:
             row.style = "bold"
     return table
 

@@ -140,7 +140,7 @@ class _Calls:
         try:
             save_job_files(job, outcome.files)
         except OutputError as error:  # the measurements are still worth printing
-            return with_error(outcome.result or RunResult.of(job.setup), str(error)).replace(out=None)
+            return with_error(outcome.result or RunResult(setup=job.setup), str(error)).replace(out=None)
         return outcome.result and outcome.result.replace(out=job.options.out)
 
     def _handle_failure(self, indices: Sequence[int], error: BaseException) -> Iterator[tuple[int, RunResult]]:
@@ -150,7 +150,7 @@ class _Calls:
         if not isinstance(error, GeartrainError):
             reason = f"the executor raised {type(error).__name__}: {error}"
         if self._is_cancelled:  # the signal arrived before or after the ranks ran, which is no failure
-            yield first, RunResult.of(job.setup, error=reason, interrupted=True)
+            yield first, RunResult(setup=job.setup, error=reason, interrupted=True)
         elif len(indices) > 1:  # only the job that causes it should fail
             for index in indices:
                 self.submit([index])

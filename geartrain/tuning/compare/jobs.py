@@ -51,18 +51,19 @@ def execute_job(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
 def _execute_baseline(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
     """Time one worker alone. If the global batch does not fit, it processes the workers' shares one after another."""
     result = measure_run(job.run, job.options, job.preflight, engines)
-    is_too_large = result.memory_shortage or "out of memory" in (result.error or "").lower()
+    is_too_large = result.memory.shortage or "out of memory" in (result.error or "").lower()
     if not is_too_large or job.setup.is_own_baseline:
         return result
     batch = job.run.batch
     share = max(1, batch // max(run.workers for run in grid.runs if run.batch == batch))
     result = measure_run(unchecked_copy(job.run, batch=share), job.options, job.preflight, engines)
-    return result.replace(batch=batch, step_time=result.step_time and result.step_time * batch / share)
+    result = result.with_setup(batch=batch)
+    return result.with_timing(step_time=result.timing.step_time and result.timing.step_time * batch / share)
 
 
 def failed_result(job: Job, error: str) -> RunResult:
     """Save and return the result of a job that failed outside `measure_run`."""
-    return try_to_save(RunResult.of(job.setup, error=error), job.options, {})
+    return try_to_save(RunResult(setup=job.setup, error=error), job.options, {})
 
 
 def _find_resume_point(grid: Grid, job: Job) -> Preflight:
@@ -100,6 +101,6 @@ def saved_result(job: Job) -> RunResult | None:
     if result.error is not None or comparable_values(result.setup) != comparable_values(job.setup):
         return None
     # With more steps, a run that has reached its target would stop there again.
-    if result.max_steps != job.setup.max_steps and result.time_to_target is None:
+    if result.setup.max_steps != job.setup.max_steps and result.timing.time_to_target is None:
         return None
     return result.replace(from_cache=True)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
 
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, OutputError, RunError
 from geartrain.common.units import format_memory
@@ -90,7 +89,7 @@ def measure_run(
         except GeartrainError as error:
             if launch.is_broken:
                 raise
-            result = RunResult.of(setup, error=str(error), notes=preflight.notes)
+            result = RunResult(setup=setup, error=str(error), notes=preflight.notes)
             logs = {}
         if amend is not None:
             result = amend(result)
@@ -120,7 +119,7 @@ def _measure(
     if result.chosen is not None:
         result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
         if not options.has_target:
-            result = result.replace(warmup_steps=result.warmup_steps + CostModel.of(trainer.strategy).warmup_steps)
+            result = result.with_setup(warmup_steps=result.setup.warmup_steps + CostModel.of(trainer.strategy).warmup_steps)
     if run.task is not None:  # lost overlap, for example, changes a ranking but no model
         result = result.with_warnings(run.strategy.warnings_for_task(run.task))
     if _is_exact_special_case(trainer, run.workers):
@@ -208,27 +207,27 @@ def _with_analytical_model(
     """Add the step time and the memory that the strategy's analytical model predicts."""
     if cost is None:
         return result
-    values: dict[str, Any] = {
-        "analytical": to_jsonable(asdict(cost)),
-        "residual_memory": cost.memory.get("residual", 0),
-    }
+    result = result.with_timing(analytical=to_jsonable(asdict(cost)))
+    result = result.with_memory(residual=cost.memory.get("residual", 0))
     if engines.uses_default_compute(run.cluster):
         slowdown = framework_comm_overheads(formula_compute_model(run, engines)).overlap_slowdown
-        values["analytical_step_time"] = cost.step_time + slowdown * cost.kernel_overlap
-    elif result.step_time is not None:
+        result = result.with_timing(analytical_step_time=cost.step_time + slowdown * cost.kernel_overlap)
+    elif result.timing.step_time is not None:
         # The run's own compute time replaces the formula's, so that the two step times are comparable.
-        values["analytical_step_time"] = result.max_compute + cost.step_time - cost.compute - cost.codec
+        result = result.with_timing(
+            analytical_step_time=result.timing.max_compute + cost.step_time - cost.compute - cost.codec
+        )
 
     if run.engine == "simulated":  # which does not enforce the devices' memory
         for rank in rank_memory(cost, placement):
             shortage = rank.shortage
             if shortage:
-                values["memory_shortage"] = (
+                message = (
                     f"a rank needs {format_memory(shortage.required)}, "
                     f"{shortage.location} has {format_memory(shortage.capacity)}"
                 )
-                break
-    return result.replace(**values)
+                return result.with_memory(shortage=message)
+    return result
 
 
 def _with_fault_free_times(
@@ -245,8 +244,9 @@ def _with_fault_free_times(
         return result.replace(error=healthy.error, interrupted=True)
     if healthy.error:
         return result
-    return result.replace(
-        training_time_without_events=healthy.training_time, time_to_target_without_events=healthy.time_to_target
+    return result.with_timing(
+        training_time_without_events=healthy.timing.training_time,
+        time_to_target_without_events=healthy.timing.time_to_target,
     )
 
 

@@ -41,7 +41,7 @@ def comparison_figure(verdicts: Sequence[Verdict], x: Axis | None, y: Quality | 
         x = "time"
         if not asks_for_curves and sum(len(sweep) for sweep in bandwidth_sweeps(verdicts)) == len(verdicts):
             x = "bandwidth"
-        elif with_scaling and not any(trial.runs[0].losses for trial in trials):
+        elif with_scaling and not any(trial.runs[0].quality.losses for trial in trials):
             x = "workers"
     charts = {}
     if x != "bandwidth" and x != "workers":
@@ -80,7 +80,7 @@ def _learning_curve_charts(
                 charts[verdict.scope.cluster] = chart
     if charts:
         return charts
-    if not any(trial.runs[0].losses for trial in verdicts[0].trials):
+    if not any(trial.runs[0].quality.losses for trial in verdicts[0].trials):
         raise ConfigurationError("there is nothing to plot: no run has a loss\n  compare a {}", Option("task"))
     raise ConfigurationError(
         "there is nothing to plot: no run recorded {!r} and {!r} during training\n"

@@ -78,7 +78,7 @@ class RetimingEngines(EngineFactory, Engine):
     def amend(self, result: RunResult) -> RunResult:
         """Add to the current job's result where it was trained."""
         if self._was_replayed:
-            return result.replace(trained_on=self._recorded_cluster)
+            return result.with_timing(trained_on=self._recorded_cluster)
         return result
 
     def __call__(self, cluster: Cluster) -> Engine:

@@ -77,15 +77,15 @@ def next_round(grid: Grid, results: Sequence[RunResult]) -> Grid | None:
 
 def _start_waiting_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
     """Give the waiting runs only the steps in which they could beat the best setting of their strategy."""
-    leaders = {_search_key(search[0].runs[0]): best_trial(search) for search in tuning_searches(results)}
+    leaders = {_search_key(search[0].runs[0].setup): best_trial(search) for search in tuning_searches(results)}
     waiting = waiting_runs(grid)
     jobs = [job for job in grid.jobs if job.name in waiting]
     limits = {}
     for job in jobs:
         leader = leaders[_search_key(job.setup)]
         limits[job.name] = grid.options.steps
-        if leader.statistics("steps_to_target") and not leader.runs[0].memory_shortage:
-            steps = max(run.steps_to_target or 0.0 for run in leader.runs)
+        if leader.statistics("steps_to_target") and not leader.runs[0].memory.shortage:
+            steps = max(run.quality.steps_to_target or 0.0 for run in leader.runs)
             # A larger batch has no shorter steps, and a smaller one at best proportionally shorter ones.
             steps *= max(1.0, leader.batch / job.setup.batch)
             limits[job.name] = _next_evaluation(job, _TUNING_MARGIN * steps, grid.options.steps)
@@ -97,7 +97,7 @@ def _extend_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
     needed: dict[str, float] = {}
     for group in group_runs(results):
         needed |= _needed_times(group.runs)
-    missed = {folder_name(run): run for run in results if run.time_to_target is None and not run.error}
+    missed = {folder_name(run.setup): run for run in results if run.timing.time_to_target is None and not run.error}
     jobs = [job for job in grid.jobs if job.name in missed]
     limits = {}
     for job in jobs:
@@ -118,14 +118,14 @@ def _needed_times(runs: Sequence[RunResult]) -> dict[str, float]:
             seconds = time_of_slowest(runs)
             for trial in search:
                 if trial.may_reach_target_later:
-                    needed |= {folder_name(run): seconds for run in trial.runs if is_short_of(run, seconds)}
+                    needed |= {folder_name(run.setup): seconds for run in trial.runs if is_short_of(run, seconds)}
             continue
         mean_time = _time_to_beat(best_trial(search), reached)
         for trial in cut_short_before(search, mean_time):
             # The mean over the seeds decides, so those that were fast leave more time to the others.
-            missed = [run for run in trial.runs if run.time_to_target is None]
-            remaining = len(trial.runs) * mean_time - sum(run.time_to_target or 0.0 for run in trial.runs)
-            needed |= {folder_name(run): remaining / len(missed) for run in missed}
+            missed = [run for run in trial.runs if run.timing.time_to_target is None]
+            remaining = len(trial.runs) * mean_time - sum(run.timing.time_to_target or 0.0 for run in trial.runs)
+            needed |= {folder_name(run.setup): remaining / len(missed) for run in missed}
     return needed
 
 
@@ -171,7 +171,7 @@ def _widen_searches(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
         return grid.adjustments
     added = dict(grid.adjustments.added_lr_scales)
     for search in tuning_searches(results):
-        key = rate_search_key(best_trial(search).runs[0])
+        key = rate_search_key(best_trial(search).runs[0].setup)
         scales = added.get(key, ())
         scale = next_lr_scale(search)
         if scale is not None and len(scales) < MAX_ADDED_LR_SCALES:
@@ -187,8 +187,8 @@ def _train_one_worker(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
         return grid.adjustments
     clusters = list(grid.adjustments.one_worker_clusters)
     for verdict in rank_runs(results):
-        runs = [run for run in results if run.cluster == verdict.scope.cluster]
-        is_trained = verdict.scope.workers == 1 or any(run.is_single for run in runs)
+        runs = [run for run in results if run.setup.cluster == verdict.scope.cluster]
+        is_trained = verdict.scope.workers == 1 or any(run.setup.is_single for run in runs)
         fits = any(run.baseline is not None and run.baseline.fits for run in runs)
         is_extrapolated = verdict.one_worker is not None and not grid.depends_on_split
         if verdict.scope.basis == "time to target" and fits and not is_trained and not is_extrapolated:

@@ -48,8 +48,8 @@ def _run_jobs(
     while True:
         _complete(comparison, results, indices, folder, progress, executor)
         finished = _with_baselines(comparison, results)
-        comparison.results = [result for result in finished if result.strategy != ONE_WORKER]
-        comparison.one_worker_results = [result for result in finished if result.strategy == ONE_WORKER]
+        comparison.results = [result for result in finished if result.setup.strategy != ONE_WORKER]
+        comparison.one_worker_results = [result for result in finished if result.setup.strategy == ONE_WORKER]
         adjusted = None if comparison.interrupted else next_round(comparison.grid, finished)
         if adjusted is None:
             break
@@ -86,7 +86,7 @@ def _complete(
         job = grid.jobs[index]
         saved = current_launch(job.run.engine).on_rank_zero(partial(saved_result, job)) if job.options.resume else None
         if saved is not None:
-            results[folder_name(saved)] = saved
+            results[folder_name(saved.setup)] = saved
             progress.done(describe_outcome(job, saved))
         elif job.is_baseline and job.setup.baseline_name in comparison.baselines:
             progress.done("")
@@ -98,7 +98,7 @@ def _complete(
             job = grid.jobs[index]
             comparison.interrupted |= result.interrupted
             if not job.is_baseline:
-                results[folder_name(result)] = result
+                results[folder_name(result.setup)] = result
             elif not result.interrupted:
                 _add_baseline(comparison, folder, job.setup.baseline_name, result)
             progress.done(describe_outcome(job, result))
@@ -109,14 +109,14 @@ def _complete(
 def _with_baselines(comparison: Comparison, results: Mapping[str, RunResult]) -> list[RunResult]:
     """Return `results` in the order of the grid, each with the step of one worker alone."""
     started = [results[name] for name in comparison.grid.setups if name in results]
-    return [result.replace(baseline=comparison.baselines.get(result.baseline_name)) for result in started]
+    return [result.replace(baseline=comparison.baselines.get(result.setup.baseline_name)) for result in started]
 
 
 def _add_baseline(comparison: Comparison, folder: ComparisonFolder | None, name: str, result: RunResult) -> None:
-    if result.error is not None or result.step_time is None:
+    if result.error is not None or result.timing.step_time is None:
         comparison.baseline_errors[name] = result.error or "no step was finished"
         return
-    comparison.baselines[name] = Baseline(result.step_time, fits=result.memory_shortage is None)
+    comparison.baselines[name] = Baseline(result.timing.step_time, fits=result.memory.shortage is None)
     if folder:
         folder.save_baseline(name, comparison.baselines[name])
 
@@ -146,13 +146,13 @@ def describe_outcome(job: Job, result: RunResult) -> str:
     if result.error:
         return f"{job}: failed: {result.error.splitlines()[0]}"
     parts = []
-    if result.step_time is not None:
-        parts.append(f"{format_time(result.step_time)} per step")
+    if result.timing.step_time is not None:
+        parts.append(f"{format_time(result.timing.step_time)} per step")
     if result.final_loss is not None:
         parts.append(f"loss {result.final_loss:.3g} after {result.steps} steps")
-    if result.time_to_target is not None:
-        parts.append(f"target reached in {format_time(result.time_to_target)}")
-    elif result.has_target:
+    if result.timing.time_to_target is not None:
+        parts.append(f"target reached in {format_time(result.timing.time_to_target)}")
+    elif result.setup.has_target:
         parts.append("target not reached")
     line = f"{job}: {', '.join(parts) or 'done'}"
     return f"{line} (read)" if result.from_cache else line

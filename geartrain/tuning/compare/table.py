@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 
 from rich.table import Table
 
@@ -29,7 +30,7 @@ RESTART_LEGEND = (
 )
 INJECTED_FAULT_LEGEND = "Without events: the same run on the same cluster without its planned events."
 
-# The attribute of `RunResult` for each heading.
+# The attribute of `Timing` for each heading.
 _STEP_PHASES = {"compute": "compute", "comm.": "exposed_communication", "wait": "wait"}
 _COMPRESSION_TIMES = {"codec": "codec", "in flight": "communication", "hidden": "hidden_communication"}
 
@@ -40,7 +41,7 @@ _Columns = dict[str, list[str]]
 def runs_table(grid: Grid, results: Sequence[RunResult], details: bool) -> Table:
     """Build the table with one row per run."""
     labels = _label_columns(grid, results)
-    if any(result.lost_workers for result in results):
+    if any(result.nodes.lost_workers for result in results):
         labels["workers"] = [_describe_workers(result) for result in results]
 
     has_target = grid.options.has_target
@@ -52,20 +53,23 @@ def runs_table(grid: Grid, results: Sequence[RunResult], details: bool) -> Table
     if details or not has_target:
         values["train\nloss"] = _column(results, "final_loss", format_metric)
     if grid.options.target_loss is not None:
-        values[_loss_heading(results)] = _column(results, "evaluation_loss", format_metric)
-    values[_metric_heading(results)] = _column(results, "metric", format_metric)
-    values["status"] = ["stopped" if result.error and result.step_time is not None else "-" for result in results]
+        values[_loss_heading(results)] = _column(results, "quality.evaluation_loss", format_metric)
+    values[_metric_heading(results)] = _column(results, "quality.metric", format_metric)
+    values["status"] = [
+        "stopped" if result.error and result.timing.step_time is not None else "-" for result in results
+    ]
     values |= _fault_columns(results, has_target)
     if details:
         values |= _throughput_columns(results)
-    sections = [(result.cluster, result.workers if "workers" in labels else 0) for result in results]
+    sections = [(result.setup.cluster, result.setup.workers if "workers" in labels else 0) for result in results]
     return build_table(labels, values, _title(grid), sections)
 
 
 def _column(
     results: Sequence[RunResult], attribute: str, format_value: Callable[[float], str], missing: str = "-"
 ) -> list[str]:
-    values = [getattr(result, attribute) for result in results]
+    """Return the cells of `attribute`, which is a dotted name such as "timing.step_time"."""
+    values = [attrgetter(attribute)(result) for result in results]
     return [missing if value is None else format_value(value) for value in values]
 
 
@@ -75,38 +79,40 @@ def _masked(cells: Sequence[str], shown: Sequence[bool]) -> list[str]:
 
 def _describe_steps(result: RunResult) -> str:
     """Return the steps to the target, or those that the run trained if it missed the target."""
-    if result.steps_to_target is None:
+    if result.quality.steps_to_target is None:
         return str(result.steps)
-    return f"{result.steps_to_target:.0f}"
+    return f"{result.quality.steps_to_target:.0f}"
 
 
 def _describe_workers(result: RunResult) -> str:
-    if result.lost_workers:
-        return f"{result.workers}, {len(result.lost_workers)} lost"
-    return str(result.workers)
+    if result.nodes.lost_workers:
+        return f"{result.setup.workers}, {len(result.nodes.lost_workers)} lost"
+    return str(result.setup.workers)
 
 
 def _label_columns(grid: Grid, results: Sequence[RunResult], *, with_seed: bool = True) -> _Columns:
     """Return the strategy of each run, and those of its other settings that differ between runs."""
-    columns = {"strategy": [result.strategy for result in results]}
+    columns = {"strategy": [result.setup.strategy for result in results]}
     settings = ("cluster", "workers", "batch", "seed") if with_seed else ("cluster", "workers", "batch")
     for name in settings:
-        differs = len({getattr(result, name) for result in results if result.strategy != ONE_WORKER}) > 1
+        differs = len({getattr(result.setup, name) for result in results if result.setup.strategy != ONE_WORKER}) > 1
         is_chosen = name == "batch" and (grid.tunes_batch or grid.run_lr_scales)
         if differs or is_chosen:
-            columns[name] = _column(results, name, str)
-    columns["lr\nscale"] = _column(results, "lr_scale", "{:g}".format)
+            columns[name] = _column(results, f"setup.{name}", str)
+    columns["lr\nscale"] = _column(results, "setup.lr_scale", "{:g}".format)
     return columns
 
 
 def _step_time_columns(results: Sequence[RunResult], details: bool) -> _Columns:
     """Return the step time and its phases: as percentages of the step or, with `details`, as times."""
-    factor, unit = choose_time_unit(result.step_time for result in results if result.step_time is not None)
+    factor, unit = choose_time_unit(
+        result.timing.step_time for result in results if result.timing.step_time is not None
+    )
 
     def in_unit(seconds: float) -> str:
         return format_number(seconds / factor)
 
-    columns = {f"step\n{unit}": _column(results, "step_time", in_unit, "failed")}
+    columns = {f"step\n{unit}": _column(results, "timing.step_time", in_unit, "failed")}
     if not details:
         for heading, attribute in _STEP_PHASES.items():
             columns[heading] = [_share_of_step(result, attribute) for result in results]
@@ -114,29 +120,29 @@ def _step_time_columns(results: Sequence[RunResult], details: bool) -> _Columns:
     phases = dict(_STEP_PHASES)
     if _any_run_compresses(results):
         phases |= _COMPRESSION_TIMES
-    timed = [result.step_time is not None for result in results]
+    timed = [result.timing.step_time is not None for result in results]
     for heading, attribute in phases.items():
-        columns[f"{heading}\n{unit}"] = _masked(_column(results, attribute, in_unit), timed)
-    columns[f"predicted\nstep {unit}"] = _column(results, "analytical_step_time", in_unit)
+        columns[f"{heading}\n{unit}"] = _masked(_column(results, f"timing.{attribute}", in_unit), timed)
+    columns[f"predicted\nstep {unit}"] = _column(results, "timing.analytical_step_time", in_unit)
     return columns
 
 
 def _share_of_step(result: RunResult, attribute: str) -> str:
-    if not result.step_time:
+    if not result.timing.step_time:
         return "-"
-    return f"{getattr(result, attribute) / result.step_time:.0%}"
+    return f"{getattr(result.timing, attribute) / result.timing.step_time:.0%}"
 
 
 def _throughput_columns(results: Sequence[RunResult]) -> _Columns:
-    timed = [result.step_time is not None for result in results]
+    timed = [result.timing.step_time is not None for result in results]
     columns = {
         "samples/s": _column(results, "throughput", format_number),
         "efficiency": _column(results, "efficiency", "{:.0%}".format),
-        "sent": _masked(_column(results, "bytes_sent_per_rank", format_size), timed),
-        "messages": _masked(_column(results, "messages", format_number), timed),
+        "sent": _masked(_column(results, "traffic.bytes_sent_per_rank", format_size), timed),
+        "messages": _masked(_column(results, "traffic.messages", format_number), timed),
     }
     if _any_run_compresses(results):
-        columns["residual"] = _column(results, "residual_memory", format_memory)
+        columns["residual"] = _column(results, "memory.residual", format_memory)
     return columns
 
 
@@ -144,10 +150,10 @@ def _fault_columns(results: Sequence[RunResult], has_target: bool) -> _Columns:
     """Return the columns that show what faults cost each run, such as repeated work and restarts."""
     columns = {}
     if has_target:
-        columns["without\nevents"] = _column(results, "time_to_target_without_events", format_table_time)
+        columns["without\nevents"] = _column(results, "timing.time_to_target_without_events", format_table_time)
     else:
-        columns["training\ntime"] = _column(results, "training_time", format_table_time)
-        columns["without\nevents"] = _column(results, "training_time_without_events", format_table_time)
+        columns["training\ntime"] = _column(results, "timing.training_time", format_table_time)
+        columns["without\nevents"] = _column(results, "timing.training_time_without_events", format_table_time)
     columns["lost\nwork"] = _column(results, "lost_work", format_table_time)
     columns["restarts"] = [str(len(result.restarts)) for result in results]
     faulty = [result.has_faults for result in results]
@@ -173,7 +179,7 @@ def trials_table(grid: Grid, trials: Sequence[Trial]) -> Table:
         if grid.options.target_loss is not None:
             columns[_loss_heading(runs)] = column("evaluation_loss", format_metric)
         columns[_metric_heading(runs)] = column("metric", format_metric)
-    sections = [run.cluster for run in runs]
+    sections = [run.setup.cluster for run in runs]
     return build_table(_label_columns(grid, runs, with_seed=False), columns, _title(grid), sections)
 
 
@@ -183,13 +189,13 @@ def _metric_heading(results: Sequence[RunResult]) -> str:
 
 
 def _loss_heading(results: Sequence[RunResult]) -> str:
-    if any(TRAINING_SET_LOSS in result.metrics for result in results):
+    if any(TRAINING_SET_LOSS in result.quality.metrics for result in results):
         return "training\nset loss"
     return "eval loss"
 
 
 def _any_run_compresses(results: Sequence[RunResult]) -> bool:
-    return any(result.codec > 0 for result in results)
+    return any(result.timing.codec > 0 for result in results)
 
 
 def _title(grid: Grid) -> str:
@@ -239,12 +245,14 @@ def column_legends(grid: Grid, results: Sequence[RunResult]) -> list[str]:
     if _any_run_compresses(results):
         lines.append(COMPRESSION_LEGEND)
     for result in results:
-        if result.strategy_metrics:
-            lines.append(f"Last logged by {result.description}: {format_metrics(result.last_strategy_metrics)}.")
+        if result.quality.strategy_metrics:
+            lines.append(
+                f"Last logged by {result.setup.description}: {format_metrics(result.quality.last_strategy_metrics)}."
+            )
     if grid.options.has_target:
         counted = "counted" if grid.options.charge_evaluation else "not counted"
         lines.append(f"Time to target: interpolated between two evaluations. Evaluation time is {counted}.")
-    if any(result.injects_faults for result in results):
+    if any(result.setup.injects_faults for result in results):
         lines.append(INJECTED_FAULT_LEGEND)
     if any(result.has_faults for result in results):
         lines.append(RESTART_LEGEND)

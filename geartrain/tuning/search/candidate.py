@@ -102,26 +102,28 @@ class Curve:
     def of(result: RunResult, quality: Quality, *, is_timed: bool) -> Curve:
         """Reduce the result of a run, which includes the steps before it was resumed."""
         evaluations = []
-        for steps, metrics in sorted(result.evaluations.items()):
+        for steps, metrics in sorted(result.quality.evaluations.items()):
             value = metrics.get(quality.name, math.nan)
-            seconds = result.evaluation_times.get(steps) if is_timed else steps
+            seconds = result.timing.evaluation_times.get(steps) if is_timed else steps
             if seconds is not None and math.isfinite(value):
                 evaluations.append(Evaluation(steps, seconds, value))
-        step_time = result.step_time
+        step_time = result.timing.step_time
         if evaluations:
             step_time = evaluations[-1].seconds / evaluations[-1].steps
         error = result.error
-        if is_timed and not error and result.memory_shortage:
-            error = f"out of memory: {result.memory_shortage}"
+        if is_timed and not error and result.memory.shortage:
+            error = f"out of memory: {result.memory.shortage}"
         if error:
-            return Curve(steps=result.max_steps, evaluations=tuple(evaluations), error=error, diverged=result.diverged)
+            return Curve(
+                steps=result.setup.max_steps, evaluations=tuple(evaluations), error=error, diverged=result.diverged
+            )
         return Curve(
-            steps=result.max_steps,
+            steps=result.setup.max_steps,
             step_time=step_time if is_timed else 1.0,
-            compute=result.max_compute,
+            compute=result.timing.max_compute,
             evaluations=tuple(evaluations),
-            steps_to_target=result.steps_to_target,
-            time_to_target=result.time_to_target if is_timed else result.steps_to_target,
+            steps_to_target=result.quality.steps_to_target,
+            time_to_target=result.timing.time_to_target if is_timed else result.quality.steps_to_target,
         )
 
     @property

@@ -80,7 +80,7 @@ class SearchResult(Result):
         if self.comparison.interrupted:
             return None
         for trial in self.trials:
-            if math.isfinite(_time(trial)) and not trial.runs[0].memory_shortage:
+            if math.isfinite(_time(trial)) and not trial.runs[0].memory.shortage:
                 return trial
         return None
 
@@ -101,7 +101,7 @@ class SearchResult(Result):
         if winner is None:
             return {}
         prepared = self._prepare(winner)
-        needed = [run.steps_to_target or 0 for run in winner.runs]
+        needed = [run.quality.steps_to_target or 0 for run in winner.runs]
         needed += [estimate.steps for estimate in self.finalists.all if _is_trial_of(winner, estimate.candidate)]
         # Within a period, the model lacks the updates that have not been exchanged.
         period = prepared.trainer.strategy.steps_per_period
@@ -223,8 +223,8 @@ class SearchResult(Result):
         if not self.comparison.interrupted:
             warnings += self.comparison.failure_messages()
         for trial in self.trials:
-            if trial.runs[0].memory_shortage:
-                warnings.append(f"{_name(trial)} does not fit in memory: {trial.runs[0].memory_shortage}.")
+            if trial.runs[0].memory.shortage:
+                warnings.append(f"{_name(trial)} does not fit in memory: {trial.runs[0].memory.shortage}.")
         winner = self.winner
         if winner is not None:
             for trial in self.trials:
@@ -266,7 +266,7 @@ class SearchResult(Result):
         if winner is None:
             return []
         limit = time_to_lose(winner, beyond_spread=True)
-        fitting = [trial for trial in self.trials if not trial.runs[0].memory_shortage]
+        fitting = [trial for trial in self.trials if not trial.runs[0].memory.shortage]
         return [trial for trial in fitting if trial != winner and _time(trial) <= limit]
 
     def _finalists_table(self) -> Table:
@@ -281,7 +281,9 @@ class SearchResult(Result):
         columns["time to target"] = [describe_time_to_target(trial.runs) for trial in trials]
         run = self.comparison.grid.runs[-1]
         title = (
-            f"{trials[0].runs[0].task} to {self._target_text()} on {run.cluster.name}, simulated" if trials else None
+            f"{trials[0].runs[0].setup.task} to {self._target_text()} on {run.cluster.name}, simulated"
+            if trials
+            else None
         )
         return build_table({"strategy": names}, columns, title)
 
@@ -416,7 +418,7 @@ def _is_trial_of(trial: Trial, candidate: Candidate) -> bool:
 
 
 def _name(trial: Trial) -> str:
-    return "one worker" if trial.runs[0].is_single else trial.strategy
+    return "one worker" if trial.runs[0].setup.is_single else trial.strategy
 
 
 def _describe_outcome(candidate: Candidate, curve: Curve) -> str:

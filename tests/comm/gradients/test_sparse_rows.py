@@ -103,7 +103,7 @@ def test_mean_is_over_the_remaining_members():
     cluster = CLUSTER.model_copy(update={"events": (InjectedFault(at=1e-9, node=1, action="dies"),)})
     sparse = gt.train(make_task(table_and_head, sgd), **SIMULATED | {"cluster": cluster})
     dense = gt.train(make_task(partial(table_and_head, sparse=False), sgd), **SIMULATED | {"cluster": cluster})
-    assert list(sparse.lost_workers) == [1]
+    assert list(sparse.nodes.lost_workers) == [1]
     torch.testing.assert_close(sparse.model.state_dict(), dense.model.state_dict())
 
 
@@ -156,7 +156,7 @@ def test_attach_equals_pytorch_ddp():
 def test_traffic_does_not_grow_with_the_table():
     def sent(rows):
         result = gt.train(make_task(lambda: nn.Embedding(rows, 4, sparse=True), sparse_adam), **SIMULATED)
-        return result.bytes_sent_per_rank
+        return result.traffic.bytes_sent_per_rank
 
     assert 0 < sent(12) == sent(10_000) < 1000
 

@@ -239,7 +239,7 @@ def test_throughput_counts_the_samples_of_a_round():
     alone = gt.Run(**options | {"batch": 8}, workers=1).predict()
     run = gt.Run(**options, strategy="abs_sgd", workers=2)
     trained = gt.train(**options, strategy="abs_sgd", workers=2, steps=3, engine="simulated", evaluate=False)
-    assert trained.measured_samples > 4 * trained.batch
+    assert trained.timing.measured_samples > 4 * trained.setup.batch
     for result in (run.predict(), run.predict(simulate=True), trained):
         assert result.throughput == pytest.approx(2 * alone.throughput, rel=0.2)
     assert run.predict().mfu == pytest.approx(alone.mfu, rel=0.2)
@@ -281,4 +281,4 @@ def test_loss_decreases_on_real_processes():
     training = Trainer(strategy=strategy, task=Digits(), steps=60, batch=64)
     record = RealEngine().run(training, cluster(), workers=2)
     first, second = record.results[:2]
-    assert first.losses[-1] < first.losses[0] and len(second.losses) == 60
+    assert first.quality.losses[-1] < first.losses[0] and len(second.losses) == 60

@@ -272,10 +272,10 @@ def test_code_between_submodules_may_use_shapes_and_no_grad(connect):
 def test_losses_of_microbatches_that_a_checkpoint_drains_are_reported(tmp_path):
     task = vectors(optimizer=sgd(0.0))
     options = {"workers": 2, "batch": 2, "engine": "simulated", "cluster": "ethernet-10g"}
-    expected = gt.train(task, strategy="ddp", steps=2, **options).losses
+    expected = gt.train(task, strategy="ddp", steps=2, **options).quality.losses
     options |= {"strategy": "ampnet", "out": tmp_path, "checkpoint_every": 1}
     gt.train(task, steps=2, **options)
-    losses = gt.train(task, steps=3, resume=True, **options).losses
+    losses = gt.train(task, steps=3, resume=True, **options).quality.losses
     # Both micro-batches of a step are still in flight at its end.
     assert losses == pytest.approx({2: expected[1], 3: expected[2]})
 
@@ -289,5 +289,7 @@ def test_replicated_tree_model_resumes_exactly():
 @pytest.mark.parametrize("make_task", [trees, graphs])
 def test_reaches_accuracy_of_plain_training(make_task):
     options = {"batch": 8, "steps": 80, "engine": "simulated", "cluster": "ethernet-100g"}
-    plain = gt.train(make_task().with_lr_scale(4), strategy="single", workers=1, **options).metrics["accuracy"]
-    assert gt.train(make_task(), strategy="ampnet", workers=3, **options).metrics["accuracy"] > max(0.97, plain - 0.01)
+    plain = gt.train(make_task().with_lr_scale(4), strategy="single", workers=1, **options).quality.metrics["accuracy"]
+    assert gt.train(make_task(), strategy="ampnet", workers=3, **options).quality.metrics["accuracy"] > max(
+        0.97, plain - 0.01
+    )

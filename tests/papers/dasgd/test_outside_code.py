@@ -9,4 +9,4 @@ from tests.papers.outside.training import FLOAT64, sgd, train
 @pytest.mark.parametrize("strategy", recorded("dasgd"))
 def test_dasgd(strategy):
     result = train(strategy, sgd(2.0, momentum=0.9), steps=12, workers=3)
-    assert list(result.losses.values()) == pytest.approx(recorded("dasgd")[strategy], abs=FLOAT64)
+    assert list(result.quality.losses.values()) == pytest.approx(recorded("dasgd")[strategy], abs=FLOAT64)

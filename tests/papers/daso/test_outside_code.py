@@ -24,5 +24,5 @@ def test_daso(strategy):
     topology = {"intra_node": {"bandwidth": "300 GB/s", "latency": "3 us"}}
     pairs = changed_cluster("ethernet-10g", nodes=[{"devices_per_node": 2}], topology=topology)
     result = train(strategy, sgd(expected["lr"], momentum=0.9), steps=expected["steps"], workers=4, cluster=pairs)
-    assert list(result.losses.values()) == pytest.approx(expected["losses"], abs=FLOAT32)
+    assert list(result.quality.losses.values()) == pytest.approx(expected["losses"], abs=FLOAT32)
     assert predictions(result.model) == pytest.approx(expected["predictions"], abs=FLOAT32)

@@ -192,13 +192,15 @@ def test_resume_with_more_workers(text, tolerance, tmp_path):
     options = {"task": tiny_graph_task(), "strategy": text, **SIMULATED}
     gt.train(workers=2, steps=2, out=tmp_path, **options)
     resumed = gt.train(workers=3, steps=4, out=tmp_path, resume=True, **options)
-    assert resumed.losses == pytest.approx(gt.train(workers=2, steps=4, **options).losses, rel=tolerance)
+    assert resumed.quality.losses == pytest.approx(
+        gt.train(workers=2, steps=4, **options).quality.losses, rel=tolerance
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_packages_graph_reaches_reference_accuracy():
-    assert gt.train("packages-graph", workers=2, steps=60, **SIMULATED).metrics["accuracy"] >= 0.73
+    assert gt.train("packages-graph", workers=2, steps=60, **SIMULATED).quality.metrics["accuracy"] >= 0.73
 
 
 @pytest.mark.parametrize("strategy", ["distgnn", "neighbor_sampling"])
@@ -208,7 +210,7 @@ def test_edge_dropout_works_except_with_gcn(strategy):
             return super().forward(x, import_graph_library().utils.dropout_edge(edge_index, training=self.training)[0])
 
     options = {"strategy": strategy, "workers": 2, "steps": 1, **SIMULATED}
-    assert gt.train(tiny_graph_task(lambda: DropsEdges(pyg().SAGEConv)), **options).losses[1] > 0
+    assert gt.train(tiny_graph_task(lambda: DropsEdges(pyg().SAGEConv)), **options).quality.losses[1] > 0
     with pytest.raises(StrategyError, match=r"GCNConv .*edge_index"):
         gt.train(tiny_graph_task(lambda: DropsEdges(pyg().GCNConv)), **options)
 

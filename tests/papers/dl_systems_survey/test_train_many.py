@@ -33,7 +33,7 @@ TASKS = {f"lr={lr}": make_task(lr) for lr in (0.01, 0.03, 0.1)}
 
 def assert_equals_solo_run(result, task):
     solo = gt.train(task, steps=result.steps, batch=4, **SIMULATED)
-    assert result.losses == solo.losses
+    assert result.quality.losses == solo.quality.losses
     torch.testing.assert_close(result.model.state_dict(), solo.model.state_dict(), rtol=0, atol=0)
 
 
@@ -200,7 +200,7 @@ def test_runs_resume_together_or_alone_and_are_not_overwritten(tmp_path, layer_g
     for name in TASKS:
         assert_equals_solo_run(resumed.results[name], TASKS[name])
     replaced = gt.train_many(TASKS, steps=1, out=tmp_path, overwrite=True, **options)
-    assert all(list(result.losses) == [1] for result in replaced.results.values())
+    assert all(list(result.quality.losses) == [1] for result in replaced.results.values())
     assert [path.name for path in tmp_path.glob("lr=0.1/checkpoints/step-*")] == ["step-00000001"]
     page = gt.write_report(tmp_path).read_text()
     assert page.count("<h2>Training</h2>") == len(TASKS) and "<h2>Result</h2>" not in page

@@ -125,8 +125,8 @@ def test_cache_and_accumulation_match_a_loop_over_items(ttl, accumulate, workers
     result = train(task, strategy, workers)
     model, forwards, backwards = cached_loop(task, ttl, accumulate)
     assert_same_weights(result.model, model)
-    assert sum(result.strategy_metrics["items_encoded"].values()) == forwards
-    assert sum(result.strategy_metrics["items_backpropagated"].values()) == backwards
+    assert sum(result.quality.strategy_metrics["items_encoded"].values()) == forwards
+    assert sum(result.quality.strategy_metrics["items_backpropagated"].values()) == backwards
 
 
 def frozen_model():
@@ -142,7 +142,7 @@ def test_frozen_encoder_encodes_each_item_once(strategy, changes):
     result = train(make_task(**changes), strategy, 2)
     assert_same_weights(result.model, plain_loop(make_task(model=frozen_model)))
     items = torch.cat([torch.cat([history.flatten(), shown]) for history, shown, _ in batches()])
-    assert sum(result.strategy_metrics["items_encoded"].values()) == len(items.unique())
+    assert sum(result.quality.strategy_metrics["items_encoded"].values()) == len(items.unique())
 
 
 class TowerWithState(ItemTower):
@@ -177,11 +177,11 @@ def test_evaluation_counts_and_sends_only_what_training_changes(accumulate, work
     strategy = f"cached_gear:accumulate={accumulate}"
     plain = train(task, strategy, workers, steps=3)
     evaluated = train(task, strategy, workers, steps=3, evaluate_every=2)
-    assert evaluated.cumulative_bytes[1] == plain.cumulative_bytes[1]
+    assert evaluated.traffic.cumulative_bytes[1] == plain.traffic.cumulative_bytes[1]
     # One byte for each of the two buffers says whether it follows.
-    assert evaluated.cumulative_bytes[2] - plain.cumulative_bytes[2] == 4 * numbers + 2
-    assert evaluated.loss_times[2] > plain.loss_times[2]
-    assert evaluated.metrics == pytest.approx(task.evaluate(evaluated.model))
+    assert evaluated.traffic.cumulative_bytes[2] - plain.traffic.cumulative_bytes[2] == 4 * numbers + 2
+    assert evaluated.timing.loss_times[2] > plain.timing.loss_times[2]
+    assert evaluated.quality.metrics == pytest.approx(task.evaluate(evaluated.model))
 
 
 def test_frozen_encoder_has_no_dropout():
@@ -304,6 +304,6 @@ def test_recommendation_task_learns_with_less_encoder_work():
     task = get_task("packages-recommend")
     result = gt.train(task, strategy="cached_gear", workers=2, batch=4, steps=100, **SIMULATED)
     untrained = evaluate_metrics(task, task.build_model(0))
-    assert result.metrics["recall"] > untrained["recall"] + 0.05  # which is about that of popularity alone
-    assert result.metrics["recall_new"] > untrained["recall_new"] + 0.05
-    assert result.strategy_metrics["items_backpropagated"][100] < 50  # of about 170 distinct items
+    assert result.quality.metrics["recall"] > untrained["recall"] + 0.05  # which is about that of popularity alone
+    assert result.quality.metrics["recall_new"] > untrained["recall_new"] + 0.05
+    assert result.quality.strategy_metrics["items_backpropagated"][100] < 50  # of about 170 distinct items

@@ -81,8 +81,8 @@ def assert_matches_simulation(task, workload, text, workers, batch, *, warmup, s
     options = {"engine": "simulated", "cluster": CLUSTER, "evaluate": False}
     result = gt.train(task, strategy=text, workers=workers, batch=batch, steps=warmup + steps, **options)
     cost = CostModel.of(parse(text)).step_cost(workload, Placement(CLUSTER, workers), batch)
-    seconds = (result.loss_times[warmup + steps] - result.loss_times[warmup]) / steps
-    nbytes = (result.cumulative_bytes[warmup + steps] - result.cumulative_bytes[warmup]) / steps
+    seconds = (result.timing.loss_times[warmup + steps] - result.timing.loss_times[warmup]) / steps
+    nbytes = (result.traffic.cumulative_bytes[warmup + steps] - result.traffic.cumulative_bytes[warmup]) / steps
     assert cost.step_time == pytest.approx(seconds, rel=tolerance)
     assert sum(traffic.nbytes for traffic in cost.sent) == pytest.approx(nbytes, rel=tolerance)
 

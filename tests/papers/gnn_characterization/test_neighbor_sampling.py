@@ -64,7 +64,9 @@ def test_cache_does_not_change_results(sparse):
     data = random_graph()
     task = tiny_graph_task(data=data | {"x": data["x"].relu().to_sparse()} if sparse else data)
     strategies = [gt.NeighborSampling(fanouts="3-2", cache=fraction) for fraction in (0.0, 0.3, 1.0)]
-    losses = [gt.train(task, strategy=strategy, steps=2, batch=5, **SIMULATED).losses for strategy in strategies]
+    losses = [
+        gt.train(task, strategy=strategy, steps=2, batch=5, **SIMULATED).quality.losses for strategy in strategies
+    ]
     assert losses[0] == losses[1] == losses[2]
 
 

@@ -71,7 +71,7 @@ def test_default_grid_is_the_fastest_in_simulation(width, best_replicas):
     seconds = {}
     for replicas in (1, 2, 4):
         strategy = gt.HybridSGD(replicas=replicas).resolve_options(None, placement, 512, task=task)
-        seconds[replicas] = gt.train(task, strategy=strategy, workers=4, steps=2, **SIMULATED).step_time
+        seconds[replicas] = gt.train(task, strategy=strategy, workers=4, steps=2, **SIMULATED).timing.step_time
         assert strategy.estimate_step_seconds(task.problem, placement, 512) == pytest.approx(seconds[replicas], rel=0.1)
         assert replicas > 1 or 1 < strategy.unroll < 512
     chosen = gt.HybridSGD().resolve_options(None, placement, 512, task=task)
@@ -95,7 +95,7 @@ def test_best_grid_is_two_dimensional_and_gains_with_scale():
 def test_more_replicas_converge_more_slowly():
     task = tiny_linear_task()
     runs = [gt.train(task, strategy=gt.HybridSGD(replicas=n), workers=4, steps=2, **SIMULATED) for n in (1, 2, 4)]
-    assert runs[0].metrics["loss"] < runs[1].metrics["loss"] < runs[2].metrics["loss"]
+    assert runs[0].quality.metrics["loss"] < runs[1].quality.metrics["loss"] < runs[2].quality.metrics["loss"]
 
 
 def test_resume_on_another_grid(tmp_path):

@@ -65,7 +65,7 @@ def test_malformed_files_are_rejected(arrays, message, workdir):
 def test_eval_data_is_optional():
     data = [(torch.ones(4, 3), label) for label in (0, 1)]
     task = gt.SpikingTask(data, num_classes=2, hidden_sizes=[4])
-    assert not gt.train(task, steps=1, batch=2, engine="simulated", cluster="ethernet-10g").metrics
+    assert not gt.train(task, steps=1, batch=2, engine="simulated", cluster="ethernet-10g").quality.metrics
 
 
 def test_narrow_layers_spike_from_the_start():

@@ -14,5 +14,5 @@ from tests.papers.outside.training import FLOAT32, train
 def test_msann(strategy):
     expected = recorded("msann")[strategy]
     result = train(strategy, partial(TensorFlowRMSProp, lr=0.5), steps=40, workers=2)
-    assert list(result.strategy_metrics["level"].values()) == expected["levels"]
+    assert list(result.quality.strategy_metrics["level"].values()) == expected["levels"]
     assert predictions(result.model) == pytest.approx(expected["predictions"], abs=FLOAT32)

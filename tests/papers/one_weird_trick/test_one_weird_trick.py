@@ -188,7 +188,7 @@ def test_rounds_hide_transfers_and_interleaving_beats_broadcast_on_slow_links():
         comparison = gt.compare(
             workload="vgg16", strategies=strategies, cluster=cluster, workers=8, batch=1024, steps=2, jobs=1
         )
-        return [result.step_time for result in comparison.results]
+        return [result.timing.step_time for result in comparison.results]
 
     gather, broadcast, interleave = simulate("pcie3", *EXCHANGES)
     assert 0.98 * gather < max(broadcast, interleave) < gather

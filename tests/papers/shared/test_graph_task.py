@@ -20,7 +20,7 @@ def test_regression_on_a_data_object():
     data.y = data.x[:, :2]
     task = gt.GraphTask(data, loss=lambda outputs, targets: (outputs - targets).square().sum(1), max_grad_norm=0.1)
     single = gt.train(task, strategy="single", steps=2, **SIMULATED)
-    assert gt.train(task, workers=2, steps=2, **SIMULATED).metrics == pytest.approx(single.metrics)
+    assert gt.train(task, workers=2, steps=2, **SIMULATED).quality.metrics == pytest.approx(single.quality.metrics)
     with pytest.raises(TaskError, match="one value per node"):
         gt.train(gt.GraphTask(data, loss=torch.nn.functional.mse_loss), steps=1)
 
@@ -92,7 +92,7 @@ def test_packages_graph_stays_sparse():
 def test_throughput_counts_the_nodes_of_a_step():
     options = {"cluster": "ethernet-10g", "workers": 1, "batch": 4, "steps": 1, "jobs": 1}
     comparison = gt.compare(task=gt.GraphTask(random_graph()), strategies="single,distgnn,neighbor_sampling", **options)
-    assert [result.samples_per_step for result in comparison.results] == [27, 27, 4]
+    assert [result.setup.samples_per_step for result in comparison.results] == [27, 27, 4]
 
 
 def test_weighted_edge_list():

@@ -26,6 +26,7 @@ from geartrain.papers.shared.leaderboard.trials import Setting, TrialRunner
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
 from geartrain.strategies import parse
+from tests.run_results import make_result
 
 CNN = TRAINED_JOBS[0]
 VGG = PREDICTED_JOBS[1]
@@ -150,7 +151,7 @@ def test_a_rate_at_which_one_seed_misses_is_halved_once(highest_stable, scale, r
 
     def train(self, method, setting, networks, seed, max_steps):
         is_unstable = seed == SEEDS[-1] and setting.lr_scale > highest_stable
-        return [SimpleNamespace(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
+        return [make_result(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
 
     monkeypatch.setattr(TrialRunner, "train", train)
     found = TrialRunner(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64, 4), DIGITS.networks)
@@ -162,12 +163,12 @@ def test_no_seed_trains_on_a_network_after_one_has_missed(monkeypatch):
     slow, fast = DIGITS.networks
 
     def train(self, method, setting, networks, seed, max_steps):
-        return [SimpleNamespace(time_to_target=None if (seed, each) == (SEEDS[1], slow) else seed) for each in networks]
+        return [make_result(time_to_target=None if (seed, each) == (SEEDS[1], slow) else seed) for each in networks]
 
     monkeypatch.setattr(TrialRunner, "train", train)
     found = TrialRunner(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64), DIGITS.networks)
-    assert [result.time_to_target for result in found[slow].results] == [SEEDS[0], None]
-    assert [result.time_to_target for result in found[fast].results] == list(SEEDS)
+    assert [result.timing.time_to_target for result in found[slow].results] == [SEEDS[0], None]
+    assert [result.timing.time_to_target for result in found[fast].results] == list(SEEDS)
 
 
 @pytest.mark.parametrize(("smallest_stable", "batch", "reaches"), [(32, 32, True), (64, 64, True), (128, 32, False)])
@@ -176,7 +177,7 @@ def test_the_second_best_setting_is_scored_where_the_best_misses(smallest_stable
 
     def train(self, method, setting, networks, seed, max_steps):
         is_unstable = seed == SEEDS[-1] and setting.batch < smallest_stable
-        return [SimpleNamespace(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
+        return [make_result(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
 
     monkeypatch.setattr(TrialRunner, "train", train)
     tuner = SimpleNamespace(best_settings=lambda network: [Setting("ddp", size) for size in (32, 64, 128)])
@@ -261,8 +262,8 @@ def test_scores_equal_those_of_compare(space, runs):
         steps=DIGITS.max_steps,
         jobs=1,
     )
-    (result,) = [result for result in comparison.results if result.lr_scale == score.lr_scale]
-    assert score.seconds[0] == pytest.approx(result.time_to_target, rel=0.02)
+    (result,) = [result for result in comparison.results if result.setup.lr_scale == score.lr_scale]
+    assert score.seconds[0] == pytest.approx(result.timing.time_to_target, rel=0.02)
     assert len(found.trials) <= DIGITS.num_trials
 
 
@@ -308,7 +309,7 @@ def test_tuning_comes_near_the_best_of_all_settings(runs):
             for lr_factor in (0.5, 1.0, 2.0):
                 point = replace(tuner.trials[0].point, variant=variant, batch=batch, lr_factor=lr_factor)
                 (result,) = trials.train(method, tuner.setting(point), [network], 0, DIGITS.max_steps)
-                times[point] = result.time_to_target or math.inf
+                times[point] = result.timing.time_to_target or math.inf
     assert times.get(tuner.leader(network).point, 0) <= 1.2 * min(times.values())
 
 
@@ -321,13 +322,11 @@ def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(sends_s
     def train(method, setting, networks, seed, max_steps):
         compute = setting.batch / 1000
         step_time = compute + network_seconds[networks[0]] * (compute if sends_samples else 1)
-        result = SimpleNamespace(compute=compute, step_time=step_time, steps_to_target=None, time_to_target=None)
+        result = make_result(compute=compute, step_time=step_time, steps_to_target=None, time_to_target=None)
         if setting.lr_scale == 1:
-            result.steps_to_target = steps[setting.batch]
-            result.time_to_target = steps[setting.batch] * step_time
-        result.diverged = False
-        result.metrics = {}
-        result.steps = max_steps
+            result = result.with_quality(steps_to_target=steps[setting.batch])
+            result = result.with_timing(time_to_target=steps[setting.batch] * step_time)
+        result = result.replace(steps=max_steps)
         return [result]
 
     monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
@@ -348,9 +347,9 @@ def test_a_method_without_a_formula_finds_its_longest_period_on_a_slow_network(m
         if networks == [CNN.networks[0]]:
             step_time += 1000 / parse(setting.strategy).period
         steps = 100 * max(setting.lr_scale, 1 / setting.lr_scale)
-        result = SimpleNamespace(compute=1.0, step_time=step_time, steps_to_target=steps, diverged=False, metrics={})
-        result.steps = steps
-        result.time_to_target = steps * step_time
+        result = make_result(compute=1.0, step_time=step_time, steps_to_target=steps, diverged=False, metrics={})
+        result = result.replace(steps=steps)
+        result = result.with_timing(time_to_target=steps * step_time)
         return [result]
 
     monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
@@ -365,13 +364,9 @@ def test_a_method_does_not_miss_the_target_before_its_mildest_value_has_trained(
 
     def train(method, setting, networks, seed, max_steps):
         reached = 100 if parse(setting.strategy).period == 2 else None
-        result = SimpleNamespace(compute=1.0, step_time=1.0, steps_to_target=reached, time_to_target=reached)
-        result.diverged = False
-        result.metric_name = "loss"
-        result.lower_is_better = ()
-        result.metrics = {"loss": setting.lr_scale}
-        result.evaluations = {}
-        result.steps = reached or max_steps
+        result = make_result(compute=1.0, step_time=1.0, steps_to_target=reached, time_to_target=reached)
+        result = result.with_quality(metrics={"loss": setting.lr_scale})
+        result = result.replace(steps=reached or max_steps)
         return [result]
 
     monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
@@ -390,17 +385,15 @@ def test_a_method_that_runs_out_of_the_jobs_steps_goes_to_a_larger_batch_and_sta
     def train(method, setting, networks, seed, max_steps):
         needed = 3.5 * steps[setting.batch]
         reached = needed if needed <= max_steps else None
-        result = SimpleNamespace(compute=1.0, step_time=1.0, steps_to_target=reached, time_to_target=reached)
-        result.diverged = False
-        result.metrics = {}
-        result.steps = min(needed, max_steps)
+        result = make_result(compute=1.0, step_time=1.0, steps_to_target=reached, time_to_target=reached)
+        result = result.replace(steps=min(needed, max_steps))
         return [result]
 
     monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
     tuned = {batch: TunedBatch(1.0, [count]) for batch, count in steps.items()}
     tuner = Tuner(SimpleNamespace(job=CNN, train=train), tuned, RankedMethod.of("async_sgd"))
     tuner.tune()
-    assert [trial.result.steps_to_target for trial in tuner.trials[:2]] == [None, 770]
+    assert [trial.result.quality.steps_to_target for trial in tuner.trials[:2]] == [None, 770]
     assert {trial.point.batch for trial in tuner.trials[1:]} == {256}
 
 

@@ -11,8 +11,8 @@ from geartrain.papers.shared.image_task import Decay, ImageClassifier, ImageTask
 from geartrain.papers.shared.lab import Lab, TrainedRuns, TrainingJob
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.tasks.registry import get_task
-from geartrain.training.results.run_result import RunResult
 from geartrain.training.task.definition import Task
+from tests.run_results import make_result
 
 RECIPE = PaperRecipe(
     title="test",
@@ -41,19 +41,17 @@ class FormulaLab(Lab):
     def train(self, job, strategy, seed):
         self.jobs.append(job)
         scale = job.lr_scale
-        run = RunResult(
-            command="compare", strategy=strategy, seed=seed, steps=job.steps, batch=job.batch, lower_is_better=("loss",)
-        )
+        run = make_result(strategy=strategy, seed=seed, steps=job.steps, batch=job.batch, lower_is_better=("loss",))
         if self.diverges(scale, seed):
             return TrainedRuns([run.replace(diverged=True)])
         # Halfway through, a quarter of that scale is ahead.
         halfway = {"loss": 1 + abs(math.log2(4 * scale / self.best))}
         final = {"loss": abs(math.log2(scale / self.best)) / 10}
-        return TrainedRuns([run.replace(metrics=final, evaluations={job.steps // 2: halfway})])
+        return TrainedRuns([run.with_quality(metrics=final, evaluations={job.steps // 2: halfway})])
 
 
 def scales_and_seeds(lab, recipe=RECIPE):
-    return [(run.lr_scale, run.seed) for run in run_recipe(lab, recipe).runs["exact"].runs]
+    return [(run.setup.lr_scale, run.setup.seed) for run in run_recipe(lab, recipe).runs["exact"].runs]
 
 
 @pytest.mark.parametrize("best", [1 / 64, 0.5, 1, 2, 256])
@@ -101,8 +99,8 @@ class LinearLab(Lab):
         assert job.task.schedule_steps() == job.steps
         self.lengths[strategy].append(job.steps)
         curve = {step: {"accuracy": 0.8 * step / self.needed[strategy]} for step in range(1, job.steps + 1)}
-        run = RunResult(command="compare", strategy=strategy, steps=job.steps, max_steps=job.steps, batch=job.batch)
-        return TrainedRuns([run.replace(metrics=curve[job.steps], evaluations=curve)])
+        run = make_result(strategy=strategy, steps=job.steps, max_steps=job.steps, batch=job.batch)
+        return TrainedRuns([run.with_quality(metrics=curve[job.steps], evaluations=curve)])
 
 
 def race(our_steps, baseline_steps, baseline_step_time):
@@ -219,7 +217,11 @@ def test_untimed_and_saved_runs_equal_timed_ones(tmp_path):
     (timed,) = lab.train(job, "cocod_sgd:period=2").runs
     for _ in range(2):
         (run,) = lab.train_seeds("digits", untimed, "cocod_sgd:period=2", 1.0, [0]).runs
-        assert (run.losses, run.metrics, run.compute) == (timed.losses, timed.metrics, 0)
+        assert (run.quality.losses, run.quality.metrics, run.timing.compute) == (
+            timed.quality.losses,
+            timed.quality.metrics,
+            0,
+        )
         assert lab.train_seeds("digits", untimed, "ddp", 1e30, [0]).runs[0].diverged
 
 
@@ -234,4 +236,4 @@ def test_a_longer_schedule_really_trains_and_stops_at_the_target():
     assert outcome.steps("few steps") == [math.inf]
     outcome.give_equal_time(lab, *methods)
     (last,) = outcome.longer_runs["few steps"][-1].runs
-    assert last.max_steps / 2 < outcome.steps("few steps")[0] <= last.steps < last.max_steps
+    assert last.setup.max_steps / 2 < outcome.steps("few steps")[0] <= last.steps < last.setup.max_steps

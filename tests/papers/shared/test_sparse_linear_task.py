@@ -16,7 +16,7 @@ def test_libsvm_files_of_different_widths_stay_aligned(workdir):
     (workdir / "a.svm").write_text("+1 0:1 1:1\n-1 2:1\n-1\n")
     (workdir / "b.svm").write_text("+1 1:3 9:5\n-1 2:1\n")
     result = gt.train("sparse-linear:train=a.svm,test=b.svm,loss=hinge", steps=20, out="run", **SIMULATED)
-    assert result.metrics["accuracy"] == 1
+    assert result.quality.metrics["accuracy"] == 1
     assert (workdir / "run/model/classes.json").read_text() == "[-1.0, 1.0]"
 
 
@@ -75,5 +75,8 @@ def test_column_of_labels_and_wrong_width_in_predict():
 def test_default_step_is_an_epoch_unless_weight_decay_is_strong():
     data = random_sparse_data(samples=5000)
     task = gt.SparseLinearTask(data)
-    assert gt.train(task, steps=1, **SIMULATED).losses == gt.train(task, steps=1, batch=5000, **SIMULATED).losses
-    assert gt.train(gt.SparseLinearTask(data, lr=0.1, l2=2), steps=1, **SIMULATED).losses[1] < 1
+    assert (
+        gt.train(task, steps=1, **SIMULATED).quality.losses
+        == gt.train(task, steps=1, batch=5000, **SIMULATED).quality.losses
+    )
+    assert gt.train(gt.SparseLinearTask(data, lr=0.1, l2=2), steps=1, **SIMULATED).quality.losses[1] < 1

@@ -76,7 +76,7 @@ def test_shared_memory_gives_the_result_of_messages_and_resumes(tmp_path):
     gt.train(tiny_linear_task(), cluster=cluster_of(8), steps=2, out=tmp_path, **options)
     shared = gt.train(tiny_linear_task(), cluster=cluster_of(8), steps=4, out=tmp_path, resume=True, **options)
     assert np.array_equal(shared.model.weight.detach(), messages.model.weight.detach())
-    assert shared.bytes_sent_per_rank < messages.bytes_sent_per_rank / 10
+    assert shared.traffic.bytes_sent_per_rank < messages.traffic.bytes_sent_per_rank / 10
 
 
 def test_two_workers_beat_one_with_many_classes():
@@ -85,14 +85,14 @@ def test_two_workers_beat_one_with_many_classes():
     options = {"strategy": "symsgd", "steps": 2, "batch": 1024, "engine": "simulated", "cluster": "ethernet-100g"}
     one = gt.train(task, workers=1, **options)
     two = gt.train(task, workers=2, **options)
-    assert two.step_time < one.step_time
+    assert two.timing.step_time < one.timing.step_time
     assert two.final_loss == pytest.approx(one.final_loss, rel=0.02)
 
 
 def test_workers_of_the_local_cluster_send_no_weights():
     options = {"strategy": "symsgd:period=5", "workers": 2, "steps": 2, "engine": "simulated"}
-    assert gt.train(tiny_linear_task(), cluster="local", **options).bytes_sent_per_rank == 0
-    assert gt.train(tiny_linear_task(), cluster=cluster_of(1), **options).bytes_sent_per_rank > 0
+    assert gt.train(tiny_linear_task(), cluster="local", **options).traffic.bytes_sent_per_rank == 0
+    assert gt.train(tiny_linear_task(), cluster=cluster_of(1), **options).traffic.bytes_sent_per_rank > 0
 
 
 def run_asynchronously(task, monkeypatch, **options):
@@ -171,7 +171,7 @@ def test_asynchronous_defaults_follow_sequential_sgd(engine):
     task = gt.SparseLinearTask(data, eval_data=data, l2=1e-5)
     sequential = gt.train(task, strategy="symsgd", workers=1, steps=2, batch=8192, **SIMULATED)
     ours = gt.train(task, strategy="symsgd:asynchronous=true", workers=2, steps=2, batch=8192, engine=engine)
-    assert ours.metrics["loss"] == pytest.approx(sequential.metrics["loss"], rel=0.03)
+    assert ours.quality.metrics["loss"] == pytest.approx(sequential.quality.metrics["loss"], rel=0.03)
 
 
 @pytest.mark.extended
@@ -255,7 +255,7 @@ def test_defaults_follow_sequential_sgd_and_beat_averaging(loss):
     word_counts, sections = load_package_word_counts(test=True)
     task = gt.SparseLinearTask((word_counts, sections % 2), eval_data=(word_counts, sections % 2), loss=loss)
     sequential, combined, averaged = (
-        gt.train(task, strategy=strategy, workers=workers, batch=4096, steps=3, **SIMULATED).metrics["loss"]
+        gt.train(task, strategy=strategy, workers=workers, batch=4096, steps=3, **SIMULATED).quality.metrics["loss"]
         for strategy, workers in [("symsgd", 1), ("symsgd", 4), ("hybridsgd:replicas=4", 4)]
     )
     assert combined == pytest.approx(sequential, rel=0.05) and combined < averaged
@@ -267,7 +267,7 @@ def test_a_million_features():
     data = sparse.csr_array((np.ones(len(rows)), (rows, rows % 100 * 10_000)), shape=(len(rows), 10**6)), rows % 2
     task = gt.SparseLinearTask(data, eval_data=data)
     for strategy in task.kind.strategies:
-        assert gt.train(task, strategy=strategy, workers=2, steps=1, **SIMULATED).metrics["accuracy"] == 1
+        assert gt.train(task, strategy=strategy, workers=2, steps=1, **SIMULATED).quality.metrics["accuracy"] == 1
     with pytest.raises(StrategyError, match="combiner=projected"):
         gt.train(task, strategy="symsgd:combiner=full", workers=2, steps=1)
 
@@ -281,5 +281,5 @@ def test_divergence_is_reported(strategy):
 
 def test_compiled_loops_take_virtual_time():
     task = gt.SparseLinearTask(random_sparse_data(1000))
-    short, long = (gt.train(task, batch=batch, steps=4, **SIMULATED).step_time for batch in (100, 1000))
+    short, long = (gt.train(task, batch=batch, steps=4, **SIMULATED).timing.step_time for batch in (100, 1000))
     assert long / short == pytest.approx(10, rel=0.1)

@@ -61,12 +61,17 @@ def in_this_process():
     task = make_task(after_step=lambda model, step: steps.append(step) if dist.is_initialized() else None)
     callbacks = [lambda metrics: logged.append(metrics.step)] if RANK < 2 else []
     result = train(task, callbacks=callbacks, log_every=2)
-    return {"steps": steps, "logged": logged, "workers": result.workers, "error": error_against_plain_loop(result)}
+    return {
+        "steps": steps,
+        "logged": logged,
+        "workers": result.setup.workers,
+        "error": error_against_plain_loop(result),
+    }
 
 
 def server():
     result = train(strategy="parameter_server")
-    return {"workers": result.workers, "error": error_against_plain_loop(result)}
+    return {"workers": result.setup.workers, "error": error_against_plain_loop(result)}
 
 
 def resized():
@@ -115,7 +120,7 @@ def diverged():
     found = gt.compare(
         task=make_task(), strategies="ddp", workers=3, steps=9, batch=12, engine="real", lr_scales=[1e12, 1, 0.01]
     )
-    return {str(result.lr_scale): result.diverged for result in found.results}
+    return {str(result.setup.lr_scale): result.diverged for result in found.results}
 
 
 def many():

@@ -128,7 +128,7 @@ def test_slurm_requeues_a_training_without_losing_a_step(slurm, tmp_path):
     for requeues in range(3):
         steps += map(int, (tmp_path / f"steps-{requeues}").read_text().split())
     assert steps == list(range(1000))
-    assert len(json.loads((tmp_path / "runs/mine/run.json").read_text())["losses"]) == 1000
+    assert len(json.loads((tmp_path / "runs/mine/run.json").read_text())["quality"]["losses"]) == 1000
 
 
 @pytest.mark.slow
@@ -219,7 +219,7 @@ def test_ray_train_resumes_without_a_node_that_has_died(elastic_folder):
     run_on_ray(elastic_folder, RAY_CLUSTER_THAT_SHRINKS + block("elastic_ray.py") + "ray.shutdown()\n")
     assert logged_steps(elastic_folder)[0] == (0, 2)
     result = json.loads((elastic_folder / "mine/run.json").read_text())
-    assert (result["workers"], len(result["losses"])) == (1, 1000)
+    assert (result["setup"]["workers"], len(result["quality"]["losses"])) == (1, 1000)
     assert result["resumed_from"] >= 50
 
 

@@ -60,7 +60,7 @@ def assert_resumes_exactly(folder, strategy):
     resumed = gt.train(TASK, out=folder / "run", resume=True, **options)
     whole = gt.train(TASK, **options)
     assert resumed.resumed_from == step
-    assert resumed.losses == whole.losses
+    assert resumed.quality.losses == whole.quality.losses
     torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
 
 
@@ -280,7 +280,7 @@ def test_checkpoints_by_elapsed_time_change_no_result(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     often = gt.train(TASK, out=tmp_path / "run", checkpoint_every="10 ms", **options)
     assert len(saved_steps(tmp_path)) == 2
-    assert often.losses == rarely.losses
+    assert often.quality.losses == rarely.quality.losses
 
 
 @pytest.mark.parametrize(("interval", "engine"), [("soon", "real"), ("0 s", "real"), ("1 min", "simulated")])

@@ -85,11 +85,11 @@ def test_it_listens_only_on_loopback(monkeypatch):
 
 @pytest.mark.extended
 def test_losses_are_those_of_a_supervised_worker():
-    expected = train(max_restarts=1).losses
-    assert train().losses == expected
-    assert train(callbacks=lambda metrics: torch.rand(1), log_every=1).losses == expected
+    expected = train(max_restarts=1).quality.losses
+    assert train().quality.losses == expected
+    assert train(callbacks=lambda metrics: torch.rand(1), log_every=1).quality.losses == expected
     with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(train).result().losses == expected
+        assert pool.submit(train).result().quality.losses == expected
 
 
 @pytest.mark.extended
@@ -114,7 +114,7 @@ def test_a_signal_loses_no_step(signum, error, tmp_path):
         signal.signal(signal.SIGINT, previous)
     resumed = train(steps=taken[-1] + 2, out=tmp_path, resume=True)
     assert resumed.resumed_from == taken[-1]
-    assert resumed.losses == train(steps=taken[-1] + 2).losses
+    assert resumed.quality.losses == train(steps=taken[-1] + 2).quality.losses
 
 
 def test_the_reported_stack_of_the_rank_omits_its_caller():

@@ -54,9 +54,9 @@ def test_comparison_on_the_gpu_has_the_losses_and_times_of_one_on_the_cpu(tmp_pa
         assert devices.count("cuda") >= len(STRATEGIES) * 2 * 4
         for expected, actual in zip(on_cpu.results, on_gpu.results, strict=True):
             assert actual.error is None
-            assert actual.losses == pytest.approx(expected.losses, abs=1e-6)
-            assert actual.metrics == pytest.approx(expected.metrics, abs=1e-6)
-            assert actual.training_time == pytest.approx(expected.training_time, rel=1e-9)
+            assert actual.quality.losses == pytest.approx(expected.quality.losses, abs=1e-6)
+            assert actual.quality.metrics == pytest.approx(expected.quality.metrics, abs=1e-6)
+            assert actual.timing.training_time == pytest.approx(expected.timing.training_time, rel=1e-9)
         with pytest.raises(ConfigurationError):
             compare_on("cpu", out=tmp_path, checkpoint_every=2, keep_models=True, resume=True)
         with pytest.raises(ConfigurationError):

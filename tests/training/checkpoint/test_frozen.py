@@ -65,7 +65,7 @@ def test_a_base_from_a_file_is_left_out_and_resumes_exactly(strategy, tmp_path):
     train(task, tmp_path / "run", 2, strategy)
     assert not stores_base(tmp_path / "run" / "checkpoints") and not stores_base(tmp_path / "run" / "final-weights")
     result = train(task, tmp_path / "run", 4, strategy)
-    assert result.resumed_from == 2 and result.losses == expected.losses
+    assert result.resumed_from == 2 and result.quality.losses == expected.quality.losses
     torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
     assert torch.equal(result.model[0].weight, load_file(file)["weight"])
 

@@ -64,13 +64,13 @@ def test_the_best_checkpoint_outlives_a_resume_and_becomes_a_model(lower_is_bett
     train(task, tmp_path, 4, **options)
     result = train(task, tmp_path, 7, **options)
     assert kept_steps(tmp_path) == [best, 7]
-    assert result.best_step == read_run(tmp_path).best_step == best
+    assert result.quality.best_step == read_run(tmp_path).quality.best_step == best
     assert result.best_model.weight.item() == best and result.model.weight.item() == 7
     assert load_file(result.best_model_folder / "model.safetensors")["weight"].item() == best
 
 
 def test_the_last_step_competes_even_between_two_evaluations(tmp_path):
-    assert train(make_task([0, 1, 2, 3]), tmp_path, 3, keep_best="score", evaluate_every=2).best_step == 3
+    assert train(make_task([0, 1, 2, 3]), tmp_path, 3, keep_best="score", evaluate_every=2).quality.best_step == 3
 
 
 @pytest.mark.parametrize(
@@ -101,14 +101,14 @@ def test_a_better_model_that_was_not_kept_is_noted(tmp_path):
     task = make_task([0, 77, 1, 2])
     train(task, tmp_path, 2, evaluate_every=1)
     result = train(task, tmp_path, 3, keep_best="score", evaluate_every=1)
-    assert result.best_step == 3
+    assert result.quality.best_step == 3
     assert any(note.endswith("score 77") for note in result.notes)
 
 
 @pytest.mark.parametrize(("name", "best"), [("test_loss", 1), ("val/MSE", 1), ("neg_mse", 2), ("gloss", 2)])
 def test_the_last_word_of_a_metric_gives_its_direction(name, best, tmp_path):
     task = make_task([0, 1, 2], metric=name)
-    assert train(task, tmp_path, 2, keep_best=name, evaluate_every=1).best_step == best
+    assert train(task, tmp_path, 2, keep_best=name, evaluate_every=1).quality.best_step == best
 
 
 @pytest.mark.parametrize(("options", "expected"), [({}, [3, 4]), ({"last": 1}, [4]), ({"last": 5}, [1, 2, 3, 4])])

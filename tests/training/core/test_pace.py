@@ -71,7 +71,7 @@ def train(task, strategy, steps, slowdown=3, **options):
 @pytest.fixture(scope="module")
 def train_step_seconds():
     """Of the fast worker, with the compute model of `train`."""
-    return train(make_task(), "local_sgd:period=100", 4, slowdown=1).compute
+    return train(make_task(), "local_sgd:period=100", 4, slowdown=1).timing.compute
 
 
 def pattern(result):
@@ -164,7 +164,7 @@ def test_a_run_evaluates_saves_and_resumes_within_a_period(train_step_seconds, t
     train(task, strategy, 13, evaluate_every=5, checkpoint_every=3, out=tmp_path)
     resumed = train(task, strategy, 29, evaluate_every=5, out=tmp_path, resume=True)
     assert (resumed.steps, resumed.resumed_from) == (29, 13)
-    assert whole.measured_samples < 8
+    assert whole.timing.measured_samples < 8
     assert not [warning for warning in resumed.warnings if "resum" in warning]
     torch.testing.assert_close(weights(resumed.model), weights(whole.model), rtol=0, atol=0)
 
@@ -184,8 +184,8 @@ def test_real_workers_evaluate_save_and_resume_a_stream(tmp_path):
     gt.train(task, steps=17, **options)
     result = gt.train(task, steps=41, **options)
     assert (result.steps, result.resumed_from) == (41, 17)
-    assert {12, 24, 36} <= result.evaluations.keys()
-    assert result.measured_samples < 8
+    assert {12, 24, 36} <= result.quality.evaluations.keys()
+    assert result.timing.measured_samples < 8
 
 
 @pytest.mark.extended

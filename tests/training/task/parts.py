@@ -32,5 +32,5 @@ def compare(task, **changes):
     options = {"strategies": "ddp", "workers": 2, "batch": 8, "steps": 4, "cluster": "ethernet-10g", "jobs": 1}
     comparison = gt.compare(task=task, progress=False, **{**options, **changes})
     for result in comparison.results:
-        assert not result.error, f"{result.description}: {result.error}"
+        assert not result.error, f"{result.setup.description}: {result.error}"
     return comparison

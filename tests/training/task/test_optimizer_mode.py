@@ -89,7 +89,7 @@ def test_evaluations_checkpoints_and_result_are_in_eval_mode(strategy, replicas,
     assert not resumed.warnings
     for steps in (2, 4, 6):
         expected = loss(plain_loop(steps, replicas), [INPUTS]).item()
-        assert resumed.evaluations[steps]["error"] == pytest.approx(expected, rel=1e-5)
+        assert resumed.quality.evaluations[steps]["error"] == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.extended

@@ -46,8 +46,8 @@ def assert_matches_plain_loop(model, data, loss, strategies, workers=2, **option
     )
     comparison = compare(task, strategies=strategies, workers=workers)
     for result in comparison.results:
-        assert (result.final_loss, result.metric) == pytest.approx(plain_losses(model, data, loss), rel=1e-4), (
-            result.description
+        assert (result.final_loss, result.quality.metric) == pytest.approx(plain_losses(model, data, loss), rel=1e-4), (
+            result.setup.description
         )
     return comparison
 
@@ -98,7 +98,7 @@ def test_autocast_matches_plain_loop():
     expected, _ = plain_losses(network, DATA, torch.autocast("cpu", torch.bfloat16)(cross_entropy))
     result = compare(make_task(autocast=torch.bfloat16, shuffle=False), workers=1).results[0]
     assert result.final_loss == pytest.approx(expected, rel=1e-6) != plain_losses(network, DATA, cross_entropy)[0]
-    assert result.analytical_step_time
+    assert result.timing.analytical_step_time
 
 
 @pytest.mark.extended
@@ -110,7 +110,7 @@ def test_transformers_model_with_a_mask_trains_and_is_predicted(architecture):
     comparison = assert_matches_plain_loop(
         lambda: transformers.AutoModelForCausalLM.from_config(config), padded_samples(32, 8, 32), lm_loss, "ddp,fsdp"
     )
-    assert all(result.analytical_step_time for result in comparison.results)
+    assert all(result.timing.analytical_step_time for result in comparison.results)
 
 
 def test_value_dependent_model_is_traced_on_a_real_batch():
@@ -124,7 +124,7 @@ def test_untraceable_model_trains_without_a_prediction():
         return F.cross_entropy(torch.cat([model(row[None]) for row in batch[0]]), batch[1])
 
     comparison = assert_matches_plain_loop(network, DATA, loss, "ddp,fsdp")
-    assert comparison.results[0].analytical_step_time is None and "No prediction" in comparison.details()
+    assert comparison.results[0].timing.analytical_step_time is None and "No prediction" in comparison.details()
     with pytest.raises(TaskError, match="cannot be traced"):
         gt.Run(task=make_task(loss=loss), workers=2).predict()
 
@@ -155,7 +155,7 @@ def test_evaluation_does_not_change_training():
 
     task = make_task(model=lambda: network(nn.BatchNorm1d(8), nn.Dropout()), eval_data=DATA, metrics=careless_metrics)
     never, often = (compare(task, evaluate_every=every).results[0] for every in (0, 1))
-    assert (never.final_loss, never.metrics) == (often.final_loss, often.metrics)
+    assert (never.final_loss, never.quality.metrics) == (often.final_loss, often.quality.metrics)
     model = task.build_model(0)
     model[1].eval()
     assert list(evaluate_metrics(task, model)) == ["noise", "loss"]

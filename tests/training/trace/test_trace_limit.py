@@ -90,13 +90,13 @@ def test_a_long_training_keeps_all_losses_and_measures_only_traced_steps(tmp_pat
     result = gt.train(task, workers=2, steps=150, batch=4, out=tmp_path, checkpoint_every=50)
     whole = gt.train(task, workers=2, steps=150, batch=4, engine="simulated")
     assert result.steps == 150
-    assert result.losses == pytest.approx(whole.losses, rel=1e-4)
-    assert result.bytes_sent_per_rank == whole.bytes_sent_per_rank
+    assert result.quality.losses == pytest.approx(whole.quality.losses, rel=1e-4)
+    assert result.traffic.bytes_sent_per_rank == whole.traffic.bytes_sent_per_rank
 
     rows = [json.loads(line) for line in (tmp_path / "steps.jsonl").read_text().splitlines()]
     assert 10 < len(rows) / 2 < 100
     assert all(row["bytes"] > 0 for row in rows)
-    assert any(f"after step {result.timed_steps + 1};" in note for note in result.notes)
+    assert any(f"after step {result.timing.timed_steps + 1};" in note for note in result.notes)
 
     segments = list(read_saved_logs(read_checkpoint_metadata(latest_checkpoint(tmp_path / "checkpoints"))))
     assert [len(logs[0].steps) for logs in segments] == [50, 50, 50]

@@ -28,7 +28,7 @@ def weights(result):
 
 def test_a_resumed_run_keeps_the_choice_on_other_links(tmp_path):
     first = train("auto", SLOW, out=tmp_path)
-    assert first.effect != "exact"
+    assert first.setup.effect != "exact"
     resumed = train("auto", FAST, steps=18, out=tmp_path, resume=True)
     assert resumed.chosen == first.chosen
     assert torch.equal(weights(resumed), weights(train(first.chosen, FAST, steps=18)))
@@ -40,7 +40,7 @@ def test_unequal_hosts_get_shares_which_a_resumed_run_keeps(tmp_path):
     result = train("auto", UNEQUAL, steps=3, out=tmp_path)
     plain = train("ddp", UNEQUAL, steps=3)
     assert result.choice["Batch"] == "192 and 64 samples"
-    assert result.step_time < 0.7 * plain.step_time
+    assert result.timing.step_time < 0.7 * plain.timing.step_time
     torch.testing.assert_close(weights(result), weights(plain))
     assert not any("auto" in note for note in plain.notes)  # it waits for a host, not for a link
     assert any("192 + 64" in note for note in train("auto", FAST, steps=4, out=tmp_path, resume=True).notes)
@@ -60,7 +60,7 @@ def test_a_model_that_does_not_fit_is_trained_in_shards():
 def test_a_task_without_a_trace_is_timed(monkeypatch):
     monkeypatch.setattr("geartrain.run.preparation.task_workload_if_traceable", lambda task: None)
     assert train("auto", UNEQUAL, steps=2).choice["Batch"] == "192 and 64 samples"
-    assert train("auto", SLOW, steps=2).effect == "lossy"
+    assert train("auto", SLOW, steps=2).setup.effect == "lossy"
 
 
 def test_ddp_hints_once_in_train_and_never_in_compare():
@@ -69,9 +69,9 @@ def test_ddp_hints_once_in_train_and_never_in_compare():
     options = {"task": make_task(), "strategies": "ddp,auto", "cluster": SLOW, "workers": 2, "steps": 16, "jobs": 1}
     plain, automatic = gt.compare(**options).results
     assert not any("auto" in note for note in plain.notes)
-    assert automatic.strategy == "auto" and not automatic.is_exact
-    assert automatic.step_time < plain.step_time / 3
-    assert abs(automatic.analytical_model_error) < 0.1
+    assert automatic.setup.strategy == "auto" and not automatic.is_exact
+    assert automatic.timing.step_time < plain.timing.step_time / 3
+    assert abs(automatic.timing.analytical_model_error) < 0.1
 
 
 def test_a_prediction_is_that_of_the_choice():
@@ -98,4 +98,4 @@ def test_real_processes_measure_unless_the_run_is_short(monkeypatch):
 def test_an_emulated_run_chooses_for_its_links():
     result = train("auto", SLOW, engine="emulated", task="digits", batch=32)
     assert "Measured" in result.choice
-    assert result.effect != "exact"
+    assert result.setup.effect != "exact"

@@ -43,9 +43,9 @@ def test_predict_and_compare_give_the_same_step_time(question, close, compute):
     predicted = gt.predict(**question)[0]
     compared = gt.compare(**question, steps=5 if "task" in question else None)
     (result,) = compared.results
-    assert result.step_time == pytest.approx(predicted.step_time, rel=close)
+    assert result.timing.step_time == pytest.approx(predicted.step_time, rel=close)
     assert compared.records()[0]["batch"] == predicted.spec.batch
-    assert result.bytes_sent_per_rank == predicted.bytes_per_rank
+    assert result.traffic.bytes_sent_per_rank == predicted.bytes_per_rank
 
 
 @pytest.mark.extended
@@ -61,9 +61,9 @@ def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch)
     }
     (compared,) = gt.compare(**question).results
     predicted, simulated = (gt.predict(**question, simulate=simulate)[0] for simulate in (False, True))
-    assert compared.analytical_step_time == pytest.approx(predicted.step_time)
-    assert compared.bytes_sent_per_rank == simulated.bytes_per_rank
-    assert compared.step_time == pytest.approx(simulated.step_time, rel=0.01)
+    assert compared.timing.analytical_step_time == pytest.approx(predicted.step_time)
+    assert compared.traffic.bytes_sent_per_rank == simulated.bytes_per_rank
+    assert compared.timing.step_time == pytest.approx(simulated.step_time, rel=0.01)
     assert simulated.step_time == pytest.approx(predicted.step_time, rel=0.02)
 
 
@@ -71,7 +71,7 @@ def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch)
 def test_learning_curve_excludes_gathering_weights_for_evaluation():
     question = {"task": "digits", "cluster": "ethernet-1g", "strategies": "fsdp", "workers": 2, "steps": 4}
     (plain,), (evaluated,) = gt.compare(**question).results, gt.compare(**question, evaluate_every=1).results
-    assert evaluated.loss_times[evaluated.steps] == pytest.approx(plain.loss_times[plain.steps], rel=1e-3)
+    assert evaluated.timing.loss_times[evaluated.steps] == pytest.approx(plain.timing.loss_times[plain.steps], rel=1e-3)
 
 
 @pytest.fixture(scope="module")

@@ -68,7 +68,7 @@ def test_fast_seeds_leave_their_time_to_a_slow_one():
 
 
 def test_all_get_the_time_of_the_slowest_until_one_reaches_the_target():
-    assert race({CHEAP: 70}).results[1].time_to_target == 70
+    assert race({CHEAP: 70}).results[1].timing.time_to_target == 70
     missed = race({})
     assert (missed.verdicts[0].outcome, missed.verdicts[0].pays) == ("no winner", None)
     assert [80 <= run.learning_time < 90 for run in missed.results] == [True, True]
@@ -110,13 +110,13 @@ def test_rates_that_have_lost_stop_early():
         return 4 if trainer.task.lr_scale == 1 else 90
 
     comparison = race({EXACT: steps}, strategies=(EXACT,), steps=100, lr_scales=(0.5, 1, 2))
-    assert [run.max_steps for run in comparison.results] == [6, 100, 6]
+    assert [run.setup.max_steps for run in comparison.results] == [6, 100, 6]
     assert comparison.verdicts[0].warnings == ()
 
 
 def outcome(comparison):
     runs = [*comparison.results, *comparison.one_worker_results]
-    return [(run.label, run.max_steps, run.time_to_target) for run in runs], comparison.verdicts
+    return [(run.setup.label, run.setup.max_steps, run.timing.time_to_target) for run in runs], comparison.verdicts
 
 
 @pytest.mark.slow
@@ -165,19 +165,19 @@ STRATEGIES = ["ddp", "local_sgd:period=4"]
 @pytest.mark.parametrize("checkpoint_every", [0, 4])
 def test_extended_run_equals_one_that_had_the_steps_from_the_start(checkpoint_every, tmp_path):
     (expected,) = compare(STRATEGIES[1], steps=100, **SLOW).results
-    assert expected.steps_to_target > 8
+    assert expected.quality.steps_to_target > 8
     with ThreadPoolExecutor(1) as executor:
         options = {"out": tmp_path, "checkpoint_every": checkpoint_every, "executor": executor, "jobs": None}
         extended = compare(STRATEGIES, steps=8, **SLOW, **options).results[1]
     assert extended.resumed_from == (8 if checkpoint_every else None)
-    assert extended.time_to_target == pytest.approx(expected.time_to_target, rel=0.02)
+    assert extended.timing.time_to_target == pytest.approx(expected.timing.time_to_target, rel=0.02)
 
 
 @pytest.mark.extended
 def test_extended_run_is_trained_once_for_all_networks():
     results = compare(STRATEGIES, steps=8, **SLOW | {"cluster": "ethernet-10m,ethernet-100g"}).results
     slow, fast = (run for run in results if not run.is_exact)
-    assert fast.trained_on == "ethernet-10m" and fast.steps_to_target == slow.steps_to_target > 8
+    assert fast.timing.trained_on == "ethernet-10m" and fast.quality.steps_to_target == slow.quality.steps_to_target > 8
 
 
 @pytest.mark.extended
@@ -189,7 +189,7 @@ def test_each_strategy_and_one_worker_are_shown_at_their_best_batch(tmp_path):
         times = {}
         for batch in options["batch"]:
             (run,) = compare(strategy, workers=workers, batch=batch, steps=60, **SLOW).results
-            times[batch] = run.time_to_target
+            times[batch] = run.timing.time_to_target
         assert trial.batch == min(times, key=times.get)
         assert trial.least_time_to_target == pytest.approx(times[trial.batch])
     assert [row["batch"] for row in comparison.records() if row["selected"]] == [verdict.ranking[0].batch]
@@ -207,7 +207,7 @@ def test_batch_sizes_without_a_target_are_refused(batch):
 def test_one_worker_is_trained_if_the_model_has_batch_norm():
     task = make_task(model=lambda: nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 3)))
     (alone,) = compare("ddp", task, steps=40, **SLOW).one_worker_results
-    assert alone.time_to_target is not None
+    assert alone.timing.time_to_target is not None
 
 
 def test_explicit_runs_keep_their_own_batch_and_rate():

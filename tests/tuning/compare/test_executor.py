@@ -69,7 +69,7 @@ def test_threads_give_the_same_results_and_progress():
         found = compare(**options, executor=executor, progress=updates.append)
     expected_updates = []
     assert records(found) == records(compare(**options, jobs=1, progress=expected_updates.append))
-    assert [result.trained_on for result in found.results].count("ethernet-1g") == 4
+    assert [result.timing.trained_on for result in found.results].count("ethernet-1g") == 4
     assert (updates[-1].done, updates[-1].total) == (10, 10)
     assert {update.text for update in expected_updates if ": " in update.text} <= {update.text for update in updates}
 
@@ -244,4 +244,4 @@ def test_commands_of_the_docs_run_on_a_ray_cluster_of_two_nodes(tmp_path):
     assert not gt.compare(task=f"{tmp_path / 'my_task.py'}:task", **options, out=tmp_path / "here").failed
     here = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("here/*/run.json"))]
     assert len(on_ray) == 6
-    assert [run["losses"] for run in on_ray] == [run["losses"] for run in here]
+    assert [run["quality"]["losses"] for run in on_ray] == [run["quality"]["losses"] for run in here]

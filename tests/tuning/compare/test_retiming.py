@@ -22,7 +22,7 @@ OPTIONS = {"steps": 12, "target_loss": 0.95, "evaluate_every": 4}
 
 def assert_equal_runs(shared, alone):
     assert shared.error is None
-    ignored = {"trained_on", "out", "files"}
+    ignored = {"timing": {"trained_on"}, "out": True, "files": True}
     assert shared.model_dump(exclude=ignored) == alone.model_dump(exclude=ignored)
     assert read_step_records(shared) == read_step_records(alone)
     assert read_trace(shared) == read_trace(alone)
@@ -57,8 +57,8 @@ def test_every_strategy_gives_the_result_of_a_full_run(strategy, clusters, tmp_p
 )
 def test_synchronous_strategy_trains_once(strategy, options, tmp_path):
     result = retimed_run(strategy, tmp_path, **options)
-    assert result.trained_on == FAST
-    assert (result.time_to_target is not None) == result.has_target
+    assert result.timing.trained_on == FAST
+    assert (result.timing.time_to_target is not None) == result.setup.has_target
 
 
 def test_jitter_is_replayed(tmp_path):
@@ -66,7 +66,7 @@ def test_jitter_is_replayed(tmp_path):
     for name in (FAST, SLOW):
         text = dump_cluster(load_cluster(name)) + "\n[[overrides.nodes]]\nnode = 1\njitter = 0.3\nspeed = 0.5\n"
         clusters.append(parse_cluster(text))
-    assert retimed_run("diloco:period=4", tmp_path, clusters, workers=3).trained_on == FAST
+    assert retimed_run("diloco:period=4", tmp_path, clusters, workers=3).timing.trained_on == FAST
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,14 +97,14 @@ class TimeObserver(Strategy):
 @pytest.mark.parametrize("through", ["clock", "poll"])
 def test_strategy_that_notices_the_time_trains_on_each_cluster(through):
     fast, slow = compare(TimeObserver(through=through), cluster=[FAST, SLOW], steps=3).results
-    assert slow.trained_on is None and slow.losses[3] != fast.losses[3]
+    assert slow.timing.trained_on is None and slow.quality.losses[3] != fast.quality.losses[3]
 
 
 @pytest.mark.extended
 def test_other_machines_and_kept_models_need_their_own_training(tmp_path):
     results = compare("ddp", cluster=[FAST, "dgx-h100"], steps=2).results
     results += compare("ddp", cluster=[FAST, SLOW], steps=2, keep_models=True, out=tmp_path).results
-    assert [result.trained_on for result in results] == [None] * 4
+    assert [result.timing.trained_on for result in results] == [None] * 4
 
 
 @pytest.mark.extended
@@ -112,5 +112,7 @@ def test_other_machines_and_kept_models_need_their_own_training(tmp_path):
 def test_processes_share_trainings_by_seed_and_learning_rate():
     options = {"cluster": [FAST, SLOW], "seeds": 2, "lr_scales": [0.5], "steps": 3}
     results = compare(gt.DDP(), jobs=2, **options).results
-    assert [result.trained_on for result in results] == [None, None, FAST, FAST]
-    assert results[0].losses == results[2].losses != results[1].losses == results[3].losses
+    assert [result.timing.trained_on for result in results] == [None, None, FAST, FAST]
+    assert (
+        results[0].quality.losses == results[2].quality.losses != results[1].quality.losses == results[3].quality.losses
+    )

@@ -11,6 +11,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
 from geartrain.training.results.loader import read_run
 from geartrain.tuning.compare.runner import describe_outcome, run_grid
+from tests.run_results import with_fields
 from tests.tuning.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
 
 _ETHERNET = load_cluster("ethernet-1g")
@@ -22,7 +23,7 @@ def test_results_keep_the_order_of_the_runs():
     progress = RecordingProgress()
     one = grid(engine=engine, clusters=("ethernet-1g", "ethernet-10g"), workers=(2, 4))
     comparison = run_grid(one, progress)
-    order = [(r.cluster, r.workers, r.step_time) for r in comparison.results]
+    order = [(r.setup.cluster, r.setup.workers, r.timing.step_time) for r in comparison.results]
     cells = [(2, 1.0), (2, 2.0), (4, 1.0), (4, 2.0)]
     assert order == [(cluster, *cell) for cluster in ("ethernet-1g", "ethernet-10g") for cell in cells]
     assert len(engine.calls) == len(one.jobs) == progress.messages.count("done") == 10
@@ -75,8 +76,8 @@ def test_progress_says_whether_the_target_was_reached():
     job = comparison.grid.jobs[1]
     result = comparison.results[0]
     assert "target" not in describe_outcome(job, result)
-    assert describe_outcome(job, result.replace(target_metric=0.9)).endswith("not reached")
-    assert describe_outcome(job, result.replace(target_metric=0.9, time_to_target=2.0)).endswith("reached in 2 s")
+    assert describe_outcome(job, result.with_setup(target_metric=0.9)).endswith("not reached")
+    assert describe_outcome(job, with_fields(result, target_metric=0.9, time_to_target=2.0)).endswith("reached in 2 s")
 
 
 def test_weights_that_became_nan_fail_the_run():
@@ -110,7 +111,11 @@ def test_nan_loss_keeps_partial_results(tmp_path):
         raise error
 
     result = run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), RecordingProgress()).results[0]
-    assert (result.steps, result.step_time, result.error) == (2, 1.0, "the loss of worker 1 became nan in step 2")
+    assert (result.steps, result.timing.step_time, result.error) == (
+        2,
+        1.0,
+        "the loss of worker 1 became nan in step 2",
+    )
     assert read_run(result.out).error == result.error
 
 
@@ -140,9 +145,9 @@ def test_every_cell_has_a_folder(tmp_path):
     for result in comparison.results:
         assert set(os.listdir(result.out)) == names
     run = json.loads((tmp_path / "new" / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json").read_text())
-    assert run["config"]["strategy_fields"] == {"time": 1.0, "comm": 0.25, "nbytes": 1000, "server": False}
-    assert run["config"]["cluster"]["topology"]["link"]["bandwidth"] == "1 Gbit/s"
-    assert (run["batch"], run["seed"], run["analytical"]["compute"]) == (64, 0, 1.0)
+    assert run["setup"]["config"]["strategy_fields"] == {"time": 1.0, "comm": 0.25, "nbytes": 1000, "server": False}
+    assert run["setup"]["config"]["cluster"]["topology"]["link"]["bandwidth"] == "1 Gbit/s"
+    assert (run["setup"]["batch"], run["setup"]["seed"], run["timing"]["analytical"]["compute"]) == (64, 0, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -175,8 +180,8 @@ def test_unwritable_output_raises_before_running(tmp_path):
 
 def test_services_are_run_but_not_counted_in_means():
     comparison = run_grid(grid(strategies=(FakeTimedStrategy(server=True),)), RecordingProgress())
-    assert comparison.results[0].bytes_sent_per_rank == 1000
-    assert comparison.results[0].config["services"] == ["server"]
+    assert comparison.results[0].traffic.bytes_sent_per_rank == 1000
+    assert comparison.results[0].setup.config["services"] == ["server"]
 
 
 def test_analytical_time_uses_run_compute_without_roofline():

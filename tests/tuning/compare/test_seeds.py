@@ -68,11 +68,18 @@ def test_band_is_one_standard_deviation_and_survives_resume(search):
 def test_timeline_and_bytes_show_when_a_periodic_strategy_communicates(tmp_path):
     comparison = compare(strategies=["diloco:period=30", "parameter_server"], steps=34, out=tmp_path)
     diloco, server = comparison.results
-    timeline = build_timeline(read_trace(diloco), diloco.ranks, 1000)
+    timeline = build_timeline(read_trace(diloco), diloco.nodes.ranks, 1000)
     assert timeline.description.startswith("steps 29 to 31") and all(row.in_flight for row in timeline.rows)
-    assert diloco.cumulative_bytes[29] == 0 < diloco.cumulative_bytes[30] == diloco.cumulative_bytes[34]
+    assert (
+        diloco.traffic.cumulative_bytes[29]
+        == 0
+        < diloco.traffic.cumulative_bytes[30]
+        == diloco.traffic.cumulative_bytes[34]
+    )
     # The server sends about as much as it receives.
-    assert server.cumulative_bytes[34] == pytest.approx(sum(rank["bytes_sent"] for rank in server.ranks), rel=0.1)
+    assert server.traffic.cumulative_bytes[34] == pytest.approx(
+        sum(rank["bytes_sent"] for rank in server.nodes.ranks), rel=0.1
+    )
 
 
 def test_latex_table_is_saved_with_the_winner_in_bold(tmp_path):
@@ -107,7 +114,7 @@ def test_seeds_are_a_count_or_a_list():
 @pytest.mark.parametrize(("period", "steps"), [(60, None), (4, 8)])
 def test_periodic_strategy_is_timed_over_whole_periods(period, steps):
     result = compare(strategies=f"diloco:period={period}", steps=steps).results[0]
-    assert result.bytes_sent_per_rank == pytest.approx(result.analytical["sent"][0]["nbytes"])
+    assert result.traffic.bytes_sent_per_rank == pytest.approx(result.timing.analytical["sent"][0]["nbytes"])
 
 
 def test_run_shorter_than_its_period_is_not_ranked():

@@ -103,7 +103,7 @@ def test_lost_workers_are_reported():
     text = unwrapped(printed(comparison))
     assert "2, 1 lost" in text and not comparison.failed
     assert "2 workers: worker 1 was killed by SIGKILL in step 2; the others continued without it" in text
-    assert [result.lost_workers for result in comparison.results] == [{}, {1: "was killed by SIGKILL in step 2"}]
+    assert [result.nodes.lost_workers for result in comparison.results] == [{}, {1: "was killed by SIGKILL in step 2"}]
 
 
 def test_real_restarts_show_lost_work():
@@ -129,5 +129,5 @@ def test_injected_faults_are_compared_with_fault_free_run():
     shown = printed(comparison)
     assert "without" in shown and "Lost work" in shown
     for result in comparison.results:
-        assert result.training_time == result.training_time_without_events > 0
+        assert result.timing.training_time == result.timing.training_time_without_events > 0
         assert result.record()["restarts"] == 0

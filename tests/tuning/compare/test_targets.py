@@ -58,10 +58,10 @@ def load_model(result):
 def test_model_that_reached_the_target_meets_it_in_plain_pytorch(strategy, tmp_path):
     workers = 1 if strategy == "single" else 2
     (result,) = compare(strategy, workers=workers, steps=100, target_loss=0.7, keep_models=True, out=tmp_path).results
-    assert result.time_to_target is not None, result.error
+    assert result.timing.time_to_target is not None, result.error
     loss = held_out_loss(load_model(result))
     assert loss <= 0.7
-    assert loss == pytest.approx(result.evaluation_loss, rel=1e-4)
+    assert loss == pytest.approx(result.quality.evaluation_loss, rel=1e-4)
 
 
 @pytest.mark.extended
@@ -72,7 +72,7 @@ def test_specialized_model_that_reached_the_target_meets_it(strategy, tmp_path):
     with torch.no_grad():
         target = 0.95 * task.evaluate(model)["loss"]
     (result,) = compare(strategy, task, batch=8, steps=100, target_loss=target, keep_models=True, out=tmp_path).results
-    assert result.time_to_target is not None, result.error
+    assert result.timing.time_to_target is not None, result.error
     model.load_state_dict(load_file(result.model_folder / "model.safetensors"))
     with torch.no_grad():
         assert task.evaluate(model)["loss"] <= target
@@ -81,25 +81,25 @@ def test_specialized_model_that_reached_the_target_meets_it(strategy, tmp_path):
 @pytest.mark.extended
 def test_model_at_the_target_is_the_one_that_training_for_those_steps_returns(tmp_path):
     (result,) = compare("diloco:period=7", target_loss=0.3, keep_models=True, out=tmp_path).results
-    steps = max(result.evaluations)
+    steps = max(result.quality.evaluations)
     trained = gt.train(
         task=make_task(), strategy="diloco:period=7", workers=2, batch=32, steps=steps, engine="simulated"
     )
     assert held_out_loss(load_model(result)) == pytest.approx(held_out_loss(trained.model))
-    assert steps - 14 < result.steps_to_target <= steps
+    assert steps - 14 < result.quality.steps_to_target <= steps
 
 
 def test_final_model_can_meet_the_target(tmp_path):
     (result,) = compare("local_sgd:period=50", steps=30, target_loss=0.8, keep_models=True, out=tmp_path).results
-    assert result.time_to_target > result.training_time  # the last average is timed
-    assert held_out_loss(load_model(result)) == pytest.approx(result.evaluation_loss)
+    assert result.timing.time_to_target > result.timing.training_time  # the last average is timed
+    assert held_out_loss(load_model(result)) == pytest.approx(result.quality.evaluation_loss)
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_task_without_evaluation_data_is_judged_on_training_samples(strategy):
     comparison = compare(strategy, make_task(held_out=False), target_loss=0.7)
     (result,) = comparison.results
-    assert list(result.metrics) == [TRAINING_SET_LOSS] and result.evaluation_loss <= 0.7
+    assert list(result.quality.metrics) == [TRAINING_SET_LOSS] and result.quality.evaluation_loss <= 0.7
     assert len(comparison.verdicts[0].warnings) == 1
 
 
@@ -107,7 +107,7 @@ def test_first_samples_of_sorted_data_do_not_meet_the_target():
     labels = torch.arange(2).repeat_interleave(320)  # independent of the inputs, so no model gets far below log 2
     task = make_task(held_out=False, train_data=TensorDataset(INPUTS, labels), shuffle=False)
     (result,) = compare("ddp", task, steps=10, target_loss=0.3).results
-    assert result.error is None and result.time_to_target is None
+    assert result.error is None and result.timing.time_to_target is None
 
 
 def test_stream_needs_evaluation_data_for_a_target_loss():
@@ -129,13 +129,13 @@ def test_stream_needs_evaluation_data_for_a_target_loss():
 )
 def test_default_steps_with_a_target_are_those_of_the_schedule(scheduler, steps):
     (result,) = compare("ddp", make_task(lr_scheduler=scheduler), target_loss=0.9).results
-    assert result.max_steps == steps and result.time_to_target is not None
+    assert result.setup.max_steps == steps and result.timing.time_to_target is not None
 
 
 def test_options_do_not_make_a_strategy_exact_with_batch_norm():
     task = make_task(model=lambda: nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 3)))
     ddp, gear = compare(["ddp", "gear:speeds=1-1"], task, steps=4).results
-    assert gear.evaluation_loss != pytest.approx(ddp.evaluation_loss, rel=1e-5)
+    assert gear.quality.evaluation_loss != pytest.approx(ddp.quality.evaluation_loss, rel=1e-5)
     assert not gear.is_exact
 
 
@@ -155,20 +155,24 @@ def test_options_that_make_a_strategy_exact_are_reported():
     results = compare(strategies, steps=4).results
     assert [result.is_exact for result in results] == [True, True, False, True, True, False]
     for result in results:
-        assert (result.evaluation_loss == pytest.approx(results[0].evaluation_loss, rel=1e-5)) == result.is_exact
+        assert (
+            result.quality.evaluation_loss == pytest.approx(results[0].quality.evaluation_loss, rel=1e-5)
+        ) == result.is_exact
 
 
 def test_search_grows_until_its_best_scale_is_inside_and_resumes(tmp_path):
     options = {"task": make_task(lr=0.2), "steps": 10, "lr_scales": [0.25, 1], "out": tmp_path}
     comparison = compare("ddp", **options)
-    scales = [result.lr_scale for result in comparison.results]
+    scales = [result.setup.lr_scale for result in comparison.results]
     (best,) = comparison.best_trials
     assert scales[:4] == [0.25, 1, 4, 16] and 0.25 < best.lr_scale < max(scales)
     assert comparison.verdicts[0].warnings == ()
     assert rank_runs(read_runs([tmp_path])) == comparison.verdicts
 
     resumed = compare("ddp", resume=True, **options)
-    assert [(result.lr_scale, result.from_cache) for result in resumed.results] == [(scale, True) for scale in scales]
+    assert [(result.setup.lr_scale, result.from_cache) for result in resumed.results] == [
+        (scale, True) for scale in scales
+    ]
 
 
 def test_search_in_which_every_run_diverges_continues_downwards():
@@ -249,23 +253,23 @@ def test_target_metric_is_that_of_all_the_data(name, metric, target, tmp_path):
     )
     (result,) = compare("ddp", task, steps=6, target_metric=target, keep_models=True, out=tmp_path).results
     expected = metric(load_model(result), (INPUTS[:NUM_HELD_OUT], LABELS[:NUM_HELD_OUT])).item()
-    assert result.metric == pytest.approx(expected) and expected > 0
+    assert result.quality.metric == pytest.approx(expected) and expected > 0
     assert result.warnings == ()
 
 
 def test_single_trains_the_same_batch_on_one_worker_and_resumes(tmp_path):
     options = {"cluster": "ethernet-10m", "checkpoint_every": 2, "out": tmp_path}
     comparison = compare("single,ddp", workers=[2, 3], batch=None, steps=2, **options)
-    assert [(run.workers, run.batch) for run in comparison.results] == [(2, 64), (1, 96), (3, 96)]
+    assert [(run.setup.workers, run.setup.batch) for run in comparison.results] == [(2, 64), (1, 96), (3, 96)]
     assert comparison.verdicts[0].winner == "single"
     resumed = compare("single,ddp", workers=4, batch=96, steps=4, resume=True, **options)
-    assert [(run.workers, run.steps, run.resumed_from) for run in resumed.results] == [(1, 4, 2), (4, 4, 2)]
+    assert [(run.setup.workers, run.steps, run.resumed_from) for run in resumed.results] == [(1, 4, 2), (4, 4, 2)]
 
 
 @pytest.mark.parametrize("name", ["local_sgd", "diloco", "daso"])
 def test_step_time_leaves_out_a_synchronous_start(name):
     plain, warmed_up = compare([f"{name}:period=2", f"{name}:period=2,warmup=4"], steps=9).results
-    assert warmed_up.bytes_sent_per_rank == pytest.approx(plain.bytes_sent_per_rank, rel=0.01)
+    assert warmed_up.traffic.bytes_sent_per_rank == pytest.approx(plain.traffic.bytes_sent_per_rank, rel=0.01)
 
 
 def test_a_metric_that_starts_at_zero_gets_a_warning_if_one_batch_is_refused():
@@ -296,16 +300,16 @@ def test_evaluation_does_not_hide_deferred_communication(options):
     baseline, *deferred = comparison.results
     for result in deferred:
         if "target_loss" in options:
-            assert result.time_to_target / baseline.time_to_target == pytest.approx(1, abs=0.05)
+            assert result.timing.time_to_target / baseline.timing.time_to_target == pytest.approx(1, abs=0.05)
         else:
-            assert result.bytes_sent_per_rank == pytest.approx(baseline.bytes_sent_per_rank, rel=0.01)
+            assert result.traffic.bytes_sent_per_rank == pytest.approx(baseline.traffic.bytes_sent_per_rank, rel=0.01)
     assert comparison.verdicts[0].winner is None
 
 
 @pytest.mark.parametrize("strategy", ["bytescheduler", "pipe_sgd", "cocod_sgd:period=2", "daso", "pc_asgd:delay=1"])
 def test_checkpoints_do_not_hide_transfers(strategy, tmp_path):
     (result,) = compare(strategy, cluster="ethernet-10m", steps=5, checkpoint_every=1, out=tmp_path).results
-    assert 0 < result.bytes_sent_per_rank / result.step_time <= 10e6 / 8
+    assert 0 < result.traffic.bytes_sent_per_rank / result.timing.step_time <= 10e6 / 8
 
 
 def test_first_deferred_update_is_part_of_the_warm_up():
@@ -315,7 +319,7 @@ def test_first_deferred_update_is_part_of_the_warm_up():
 @pytest.mark.parametrize("strategy", ["cocod_sgd", "pc_asgd", "pc_asgd:delay=4"])
 def test_default_steps_time_background_transfers_in_their_steady_state(strategy):
     (result,) = gt.compare(workload="alexnet", strategies=strategy, cluster="ethernet-1g", workers=2, jobs=1).results
-    assert result.bytes_sent_per_rank / result.step_time == pytest.approx(1e9 / 8, rel=0.05)
+    assert result.traffic.bytes_sent_per_rank / result.timing.step_time == pytest.approx(1e9 / 8, rel=0.05)
 
 
 @pytest.mark.parametrize("size", [1, 2])

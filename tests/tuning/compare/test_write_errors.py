@@ -28,7 +28,7 @@ def test_deleted_run_folder_fails_only_its_cell(tmp_path):
     found = run(out, trouble)
     first, second = found.results
     assert "cannot write" in first.error and "do not move or delete it" in first.error
-    assert first.step_time == 1.0 and first.final_loss is not None and first.out is None
+    assert first.timing.step_time == 1.0 and first.final_loss is not None and first.out is None
     assert second.error is None and (out / "fake-time-2-nbytes-4000--ethernet-1g--2" / "run.json").exists()
     assert [row["step_time"] for row in json.loads((out / "compare.json").read_text())] == [1.0, 2.0]
 
@@ -41,7 +41,7 @@ def test_deleted_output_folder_still_returns_results(tmp_path):
             shutil.rmtree(out)
 
     found = run(out, trouble)
-    assert [result.step_time for result in found.results] == [1.0, 2.0]
+    assert [result.timing.step_time for result in found.results] == [1.0, 2.0]
     assert [result.error is None for result in found.results] == [True, False]
     assert any("compare.json" in line for line in found.footnotes(details=False)) and found.failure_messages()
 
@@ -59,7 +59,7 @@ def test_file_size_limit_fails_its_cell(tmp_path):
             resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
     first, second = run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), Mending()).results
-    assert "File too large" in first.error and first.step_time == 1.0
+    assert "File too large" in first.error and first.timing.step_time == 1.0
     assert second.error is None
     assert os.listdir(tmp_path / "fake-time-1-nbytes-1000--ethernet-1g--2") == []
 
@@ -84,7 +84,7 @@ def test_a_full_disk_fails_a_cell_and_not_the_grid(small_disk):
             (small_disk / "others").write_bytes(b"x" * free.f_bavail * free.f_bsize)
 
     found = run(small_disk / "grid", trouble)
-    assert [result.step_time for result in found.results] == [
+    assert [result.timing.step_time for result in found.results] == [
         1.0,
         2.0,
     ]
@@ -107,7 +107,7 @@ def test_a_folder_that_becomes_read_only_fails_its_cell(small_disk):
         first, second = run(small_disk / "grid", trouble).results
     finally:
         subprocess.run(["umount", str(folder)], check=True)
-    assert first.step_time == 1.0 and "Read-only file system" in first.error
+    assert first.timing.step_time == 1.0 and "Read-only file system" in first.error
     assert second.error is None
 
 

@@ -128,15 +128,15 @@ def test_measured_compute_does_not_correct_a_straggler_away(tmp_path):
     )
     job = {"task": task, "cluster": str(cluster), "workers": 2, "batch": 64, "compute": "constant:10 ms"}
     (result,) = gt.compare(**job, strategies="ddp", steps=4, jobs=1).results
-    assert result.max_compute == result.compute
-    assert result.compute == pytest.approx(result.step_time, rel=0.1)
-    assert result.analytical_step_time == pytest.approx(result.step_time, rel=0.1)
+    assert result.timing.max_compute == result.timing.compute
+    assert result.timing.compute == pytest.approx(result.timing.step_time, rel=0.1)
+    assert result.timing.analytical_step_time == pytest.approx(result.timing.step_time, rel=0.1)
 
     run = gt.Run(**job)
     predict = StepPredictor(run.to_spec())
     curve = Curve.of(result, Quality(name="loss", sign=-1, untrained=1.0, is_loss=True), is_timed=True)
     predict.calibrate(Candidate(strategy=run.strategy, workers=2, batch=64), curve.compute)
-    assert predict(run.strategy, 2, 64) == pytest.approx(result.step_time, rel=0.1)
+    assert predict(run.strategy, 2, 64) == pytest.approx(result.timing.step_time, rel=0.1)
 
 
 def test_an_option_that_the_user_sets_stays():
@@ -175,15 +175,15 @@ def test_a_continued_candidate_learns_like_one_that_was_never_stopped(found, fol
         steps=last.steps,
         jobs=1,
     ).results
-    assert last.value == pytest.approx(plain.metrics["loss"], rel=1e-5)
-    assert last.seconds == pytest.approx(plain.training_time, rel=0.02)
+    assert last.value == pytest.approx(plain.quality.metrics["loss"], rel=1e-5)
+    assert last.seconds == pytest.approx(plain.timing.training_time, rel=0.02)
 
 
 @pytest.mark.extended
 def test_finalists_meet_tuned_rivals_on_a_new_seed(found, folder):
     rows = {row["strategy"].partition(":")[0]: row for row in found.records()}
     assert set(rows) == {"mine", "ddp", "single"}
-    assert {run.seed for run in found.comparison.results} == {1}
+    assert {run.setup.seed for run in found.comparison.results} == {1}
     assert rows["mine"]["time_to_target_mean"] < rows["ddp"]["time_to_target_mean"]
     assert rows["ddp"]["lr_scale"] > 1
     assert not (folder / "whole/race").exists()
@@ -294,7 +294,7 @@ def test_the_command_resumes_from_the_folder_alone_and_refuses_another_job(found
 def test_without_a_target_it_takes_what_ddp_reaches():
     result = gt.search(**{**JOB, "target_loss": None, "batch": None}, steps=30, seeds=1, evaluate_every=5)
     ddp = gt.train(JOB["task"], workers=2, steps=30, engine="simulated", cluster=JOB["cluster"])
-    assert ddp.metrics["loss"] <= result.target <= 1.02 * ddp.metrics["loss"]
+    assert ddp.quality.metrics["loss"] <= result.target <= 1.02 * ddp.quality.metrics["loss"]
     assert result.winner is not None
 
 

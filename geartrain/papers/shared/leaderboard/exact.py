@@ -62,24 +62,26 @@ class SharedTraining:
             untried = [scale for scale in (2 * best_scale, best_scale / 2) if scale not in results]
             if not untried:
                 break
-            limit = results[best_scale].steps_to_target or self._trials.job.max_steps
+            limit = results[best_scale].quality.steps_to_target or self._trials.job.max_steps
             results[untried[0]] = self._train(batch, untried[0], math.ceil(limit))
             best_scale = min(sorted(results), key=lambda scale: _rank(results[scale]))
         self.log += map(describe, results.values())
-        if results[best_scale].steps_to_target is None:
+        if results[best_scale].quality.steps_to_target is None:
             return None
 
         confirmed = self._trials.confirm(DDP, Setting("ddp", batch, best_scale), [self._network])[self._network]
         if not confirmed.reaches_target:
             return None
-        return TunedBatch(confirmed.setting.lr_scale, [result.steps_to_target or 0 for result in confirmed.results])
+        return TunedBatch(
+            confirmed.setting.lr_scale, [result.quality.steps_to_target or 0 for result in confirmed.results]
+        )
 
     def _train(self, batch: int, lr_scale: float, max_steps: int) -> RunResult:
         return self._trials.train(DDP, Setting("ddp", batch, lr_scale), [self._network], TUNING_SEED, max_steps)[0]
 
 
 def _rank(result: RunResult) -> tuple[float, float]:
-    return result.steps_to_target or math.inf, -best_quality(result)
+    return result.quality.steps_to_target or math.inf, -best_quality(result)
 
 
 def score_trained(
@@ -97,7 +99,7 @@ def score_trained(
             run = make_run(trials.job, method, Setting(method.strategy(method.variants()[0]), batch), network)
             job = FullSizeJob(workload=run.to_spec().workload, cluster=run.cluster, workers=run.workers, batch=batch)
             strategy, _ = fastest_variant(job, method)
-            step_time = trials.time_steps(method, Setting(strategy, batch), network).step_time
+            step_time = trials.time_steps(method, Setting(strategy, batch), network).timing.step_time
         except ConfigurationError as error:
             failure = str(error).splitlines()[0]
             continue

@@ -124,7 +124,7 @@ class Tuner:
         limit = min(self._runner.job.max_steps, MAX_STEPS_FACTOR * self._batches[point.batch].steps)
         leader = self.leader(network)
         if leader is not None and replace(point, lr_factor=leader.point.lr_factor) == leader.point:
-            limit = min(limit, leader.result.steps_to_target or limit)
+            limit = min(limit, leader.result.quality.steps_to_target or limit)
         elif leader is not None and self._can_predict(point):
             limit = min(limit, self._seconds(leader, network) / self._step_time(point, network))
         return max(1, math.ceil(limit))
@@ -138,7 +138,7 @@ class Tuner:
                 continue
             if trial.network == network:
                 return True
-            has_ended = trial.result.diverged or trial.result.steps_to_target is not None
+            has_ended = trial.result.diverged or trial.result.quality.steps_to_target is not None
             if self._can_predict(point) and (has_ended or trial.result.steps >= self._step_limit(point, network)):
                 return True
         return False
@@ -171,7 +171,7 @@ class Tuner:
     def _can_finish(self, point: TuningPoint, leader: Trial) -> bool:
         """Return whether a point should reach the target within the job's steps, judging by those of the leader."""
         growth = self._expected_steps(point) / self._expected_steps(leader.point)
-        return growth * (leader.result.steps_to_target or 0) <= self._runner.job.max_steps
+        return growth * (leader.result.quality.steps_to_target or 0) <= self._runner.job.max_steps
 
     def _guessed_ratios(self, leader: Trial) -> dict[TuningPoint, float]:
         """Return the same for a leader without a formula.
@@ -180,25 +180,27 @@ class Tuner:
         batch size or the options. So a learning rate that has failed on another network comes last, and the next
         harsher value of an option is expected to halve the time in which the worker does not compute.
         """
-        failed = {trial.point for trial in self.trials if trial.result.steps_to_target is None}
+        failed = {trial.point for trial in self.trials if trial.result.quality.steps_to_target is None}
         ratios = {}
         for point in _other_rates(leader.point):
             ratios[point] = 1.0 if point in failed else _HOPE
 
         result = leader.result
-        assert result.step_time is not None, "it has trained"
+        assert result.timing.step_time is not None, "it has trained"
         for point in self._neighbors(leader.point):
             ratios[point] = _HOPE
             if self._method.harshness(point.variant) > self._method.harshness(leader.point.variant):
-                step_time = (result.compute + result.step_time) / 2
+                step_time = (result.timing.compute + result.timing.step_time) / 2
                 growth = self._expected_steps(point) / self._expected_steps(leader.point)
-                ratios[point] = min(_HOPE, growth * step_time / result.step_time)
+                ratios[point] = min(_HOPE, growth * step_time / result.timing.step_time)
 
         leader_steps = self._batches[leader.point.batch].steps
         seconds_per_sample = self._seconds_per_sample(leader)
         for batch, tuned in self._batches.items():
-            step_time = result.step_time + seconds_per_sample * (batch - leader.point.batch)
-            ratios[replace(leader.point, batch=batch)] = tuned.steps * step_time / (leader_steps * result.step_time)
+            step_time = result.timing.step_time + seconds_per_sample * (batch - leader.point.batch)
+            ratios[replace(leader.point, batch=batch)] = (
+                tuned.steps * step_time / (leader_steps * result.timing.step_time)
+            )
         return ratios
 
     def _seconds_per_sample(self, leader: Trial) -> float:
@@ -206,13 +208,13 @@ class Tuner:
 
         That is its compute, until a trial with another batch size shows better. A pipeline also sends each sample.
         """
-        step_time = leader.result.step_time or 0.0
+        step_time = leader.result.timing.step_time or 0.0
         for trial in self.trials:
             is_comparable = trial.network == leader.network and trial.point.variant == leader.point.variant
-            if is_comparable and trial.point.batch != leader.point.batch and trial.result.step_time is not None:
-                slope = (trial.result.step_time - step_time) / (trial.point.batch - leader.point.batch)
+            if is_comparable and trial.point.batch != leader.point.batch and trial.result.timing.step_time is not None:
+                slope = (trial.result.timing.step_time - step_time) / (trial.point.batch - leader.point.batch)
                 return min(max(slope, 0.0), step_time / leader.point.batch)
-        return leader.result.compute / leader.point.batch
+        return leader.result.timing.compute / leader.point.batch
 
     def _first_points(self, network: NamedNetwork) -> list[TuningPoint]:
         """Return where to start, and where to look while nothing has reached the target."""
@@ -268,12 +270,12 @@ class Tuner:
 
     def _seconds(self, trial: Trial, network: NamedNetwork) -> float:
         """Return a trial's time to the target on a network, or infinity if that is not known."""
-        if trial.result.time_to_target is None or trial.result.steps_to_target is None:
+        if trial.result.timing.time_to_target is None or trial.result.quality.steps_to_target is None:
             return math.inf
         if trial.network == network:
-            return trial.result.time_to_target
+            return trial.result.timing.time_to_target
         if self._can_predict(trial.point):
-            return trial.result.steps_to_target * self._step_time(trial.point, network)
+            return trial.result.quality.steps_to_target * self._step_time(trial.point, network)
         return math.inf
 
     def _expected_steps(self, point: TuningPoint) -> float:
@@ -293,8 +295,8 @@ class Tuner:
         predictor = StepPredictor(make_run(job, ddp, Setting("ddp", job.first_batch), network).to_spec())
         for batch in self._batches:
             result = self._runner.time_steps(ddp, Setting("ddp", batch), network)
-            candidate = Candidate(strategy=parse("ddp"), workers=result.workers, batch=batch)
-            predictor.calibrate(candidate, result.max_compute)
+            candidate = Candidate(strategy=parse("ddp"), workers=result.setup.workers, batch=batch)
+            predictor.calibrate(candidate, result.timing.max_compute)
         return predictor
 
     def _is_valid(self, point: TuningPoint) -> bool:
@@ -330,7 +332,7 @@ def score_inexact(
                 strategy=setting.strategy,
                 batch=setting.batch,
                 lr_scale=setting.lr_scale,
-                seconds=[result.time_to_target for result in results],
+                seconds=[result.timing.time_to_target for result in results],
                 samples=fmean(_samples(result) for result in results),
                 servers=count_servers(setting.strategy, job.workers),
             )
@@ -368,4 +370,6 @@ def _other_rates(point: TuningPoint) -> list[TuningPoint]:
 
 
 def _samples(result: RunResult) -> float:
-    return (result.steps_to_target or result.steps) * (result.measured_samples or result.samples_per_step)
+    return (result.quality.steps_to_target or result.steps) * (
+        result.timing.measured_samples or result.setup.samples_per_step
+    )

@@ -51,7 +51,7 @@ class ConfirmedSetting:
     @property
     def reaches_target(self) -> bool:
         """Whether every seed does."""
-        return all(result.time_to_target is not None for result in self.results)
+        return all(result.timing.time_to_target is not None for result in self.results)
 
 
 def make_run(job: TrainedJob, method: RankedMethod, setting: Setting, network: NamedNetwork) -> Run:
@@ -123,7 +123,7 @@ class TrialRunner:
             trained = self.train(method, setting, remaining, seed, self.job.max_steps)
             for network, result in zip(remaining, trained, strict=True):
                 results[network].append(result)
-            remaining = [network for network in remaining if results[network][-1].time_to_target is not None]
+            remaining = [network for network in remaining if results[network][-1].timing.time_to_target is not None]
         return {network: ConfirmedSetting(setting, results[network]) for network in networks}
 
     def _execute(
@@ -211,20 +211,21 @@ def _execute_runs(
 
 def best_quality(result: RunResult) -> float:
     """Return the best value that the main metric had, negated if lower is better. Minus infinity after divergence."""
-    if result.diverged or not result.metrics:
+    if result.diverged or not result.quality.metrics:
         return -math.inf
-    sign = -1 if is_lower_better(result.metric_name, result.lower_is_better) else 1
-    evaluations = [*result.evaluations.values(), result.metrics]
-    return max(sign * metrics[result.metric_name] for metrics in evaluations)
+    sign = -1 if is_lower_better(result.quality.metric_name, result.setup.lower_is_better) else 1
+    evaluations = [*result.quality.evaluations.values(), result.quality.metrics]
+    return max(sign * metrics[result.quality.metric_name] for metrics in evaluations)
 
 
 def describe(result: RunResult) -> str:
     """Return a run's setting and its outcome in one line."""
-    text = f"{result.strategy}, batch {result.batch}, lr scale {result.lr_scale or 1:g}, on {result.cluster}"
+    setup = result.setup
+    text = f"{setup.strategy}, batch {setup.batch}, lr scale {setup.lr_scale or 1:g}, on {setup.cluster}"
     if result.diverged:
         return f"{text}: diverged"
-    if result.time_to_target is not None:
-        return f"{text}: {result.steps_to_target:.0f} steps, {result.time_to_target:.3g} s"
-    if result.has_target:
+    if result.timing.time_to_target is not None:
+        return f"{text}: {result.quality.steps_to_target:.0f} steps, {result.timing.time_to_target:.3g} s"
+    if result.setup.has_target:
         return f"{text}: {abs(best_quality(result)):.3g} after {result.steps} steps"
     return f"{text}: timed"

@@ -70,7 +70,7 @@ def test_stages_agree_on_noise_that_the_loss_draws_and_replicas_differ():
 
     recipe = replace(mlp_recipe(identity), loss=denoising_loss)
     result = train(recipe, "stanza", optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1))
-    assert list(result.losses.values()) == [0, 0]
+    assert list(result.quality.losses.values()) == [0, 0]
     assert len(drawn) == 4  # two replicas in two steps
     assert any("separate passes" in note for note in result.notes)
 
@@ -80,7 +80,7 @@ def test_bfloat16_activations_are_rebatched_and_match_one_process(strategy):
     recipe = mlp_recipe(lambda: nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6)))
     options = {"autocast": torch.bfloat16, "max_grad_norm": None}
     result = train(recipe, strategy, **options)
-    assert result.losses == pytest.approx(train(recipe, "ddp", **options).losses, rel=2e-3)
+    assert result.quality.losses == pytest.approx(train(recipe, "ddp", **options).quality.losses, rel=2e-3)
     assert len(result.notes) == (1 if "gear" in strategy else 0)  # Gear describes its split
 
 
@@ -93,6 +93,8 @@ def test_sync_batch_norm_spans_the_replicas_of_each_stage():
     recipe, strategy = mlp_recipe(model), "stanza:split_points=3,dense_workers=2"
     assert_all_close(recipe.train(strategy, 5, sync_batch_norm=True), recipe.plain().state_dict())
     options = {"sync_batch_norm": True, "max_grad_norm": None}
-    assert train(recipe, "gear:speeds=1-1", **options).losses == pytest.approx(train(recipe, "ddp", **options).losses)
+    assert train(recipe, "gear:speeds=1-1", **options).quality.losses == pytest.approx(
+        train(recipe, "ddp", **options).quality.losses
+    )
     with pytest.raises(StrategyError, match="one pass per micro-batch"):
         mlp_recipe(model, batch=2).train(strategy, 5, sync_batch_norm=True)

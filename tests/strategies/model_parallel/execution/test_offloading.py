@@ -100,7 +100,7 @@ def test_offloaded_training_equals_a_plain_loop_and_takes_the_predicted_time(del
     files = [state["exp_avg"].untyped_storage().filename for state in optimizers[-1].state.values()]
     assert {Path(file).parent for file in files} == {tmp_path} and not any(tmp_path.iterdir())
     prediction = predict_step(strategy, BATCH, **rates)
-    assert result.step_time == pytest.approx(prediction.step_time, rel=0.03)
+    assert result.timing.step_time == pytest.approx(prediction.step_time, rel=0.03)
     assert prediction.memory[0].host["optimizer"] < 2 * LAYER_BYTES
     assert parse(strategy).effect == ("late" if delayed else "exact")
 
