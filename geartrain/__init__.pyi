@@ -20,7 +20,6 @@ from .common.errors import PlacementError as PlacementError
 from .common.errors import PreemptedError as PreemptedError
 from .common.errors import RankFailed as RankFailed
 from .common.errors import RunError as RunError
-from .common.errors import ScriptError as ScriptError
 from .common.errors import StrategyError as StrategyError
 from .common.errors import TaskError as TaskError
 from .common.errors import UnitError as UnitError

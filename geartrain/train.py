@@ -109,11 +109,6 @@ def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterato
         raise ConfigurationError(f"{task.name} is a workload, which has no weights or data; give a task")
     options.check(run)
     preflight = Preflight()
-    if launch.shapes_only:
-        options = _for_shapes_only(options)
-        preflight = preflight.with_notes(
-            "only shapes are simulated, so nothing is resumed or saved, and the returned model is untrained"
-        )
     if run.engine == "real":
         device = select_device(options.device, run.workers)  # fails before the folder is touched
         if options.compile:
@@ -173,7 +168,7 @@ def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterato
             warnings = (*warnings, *task.warnings_for_steps(options.steps))
             warnings = (*warnings, *short_round_warnings(run.strategy, options.steps))
         preflight = replace(preflight, warnings=warnings, config_file=format_config(config, run))
-        if not is_builtin(task) and not launch.is_simulated:  # a simulated process cannot start another simulation
+        if not is_builtin(task):
             tried = launch.on_rank_zero(lambda: _with_trial_findings(given_task, run, options, preflight))
             preflight = replace(tried, start=preflight.start)  # each host has its own checkpoint
         yield run, options, replace(preflight, disks=disks).with_notes(*strategy_notes)
@@ -193,22 +188,6 @@ def _with_trial_findings(task: Task, run: Run, options: RunOptions, preflight: P
         else:
             preflight = preflight.with_notes(finding.message)
     return preflight
-
-
-def _for_shapes_only(options: RunOptions) -> RunOptions:
-    """Return the options without files or trackers. Made-up weights and losses must not replace those of a real run."""
-    return replace(
-        options,
-        shapes_only=True,
-        keep_model=False,
-        out=None,
-        checkpoint_every=0,
-        keep_checkpoints=TrainConfig.keep_checkpoints,
-        keep_best=None,
-        resume=False,
-        overwrite=False,
-        log_to=(),
-    )
 
 
 def _with_saved_lr_scale(launch: LaunchedJob, disks: Disks, options: RunOptions) -> RunOptions:

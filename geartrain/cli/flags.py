@@ -24,7 +24,7 @@ def training_flag(name: str, *spellings: str) -> Any:
 DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 VerboseFlag = Annotated[
-    bool, typer.Option("--verbose", help="Show the log on stderr: restarts, watchdog, checkpoints and cache use.")
+    bool, typer.Option("--verbose", help="Show the log on stderr: watchdog, checkpoints and cache use.")
 ]
 OverwriteFlag = Annotated[bool, typer.Option("--overwrite", help="Replace earlier results.")]
 TrustFlag = Annotated[
@@ -42,13 +42,6 @@ TimeoutFlag = Annotated[
 DeviceFlag = Annotated[str | None, training_flag("device")]
 LogToFlag = Annotated[list[str] | None, training_flag("log_to")]
 LogEveryFlag = Annotated[int, training_flag("log_every")]
-MaxRestartsFlag = Annotated[
-    int,
-    typer.Option(
-        metavar="N",
-        help="Restart all processes up to N times when one fails; training resumes from its last checkpoint.",
-    ),
-]
 ComputeModelFlag = Annotated[
     str | None,
     typer.Option(

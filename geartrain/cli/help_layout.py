@@ -22,9 +22,7 @@ _OPTION_GROUPS = {
     "Goals": "target-loss target-metric max-time budget min-efficiency",
     "Evaluation": "evaluate evaluate-every keep-best charge-evaluation",
     "Timing": "compute simulate measured-step-time real-clock repeatable shapes-only share-ranks fake-cuda",
-    "Resuming and failures": (
-        "checkpoint-every keep-checkpoints background-checkpoints resume trust max-restarts timeout"
-    ),
+    "Resuming and failures": ("checkpoint-every keep-checkpoints background-checkpoints resume trust timeout"),
     "Output": "out to log-to log-every emit plot keep-models profile trace overwrite details json verbose",
     _UNGROUPED: "",
 }

@@ -17,9 +17,9 @@ from geartrain.training.core.strategy_format import format_options
 from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 LOST_WORKER_DESCRIPTIONS = {
-    "survives": "restarts from checkpoint; in a simulation, the others go on",
-    "restarts": "restarts from checkpoint",
-    "ends": "ends",
+    "survives": "the run ends and can be resumed; in a simulation, the others continue",
+    "restarts": "the run ends and can be resumed",
+    "ends": "the run ends",
 }
 WORKER_RESIZE_DESCRIPTIONS = {
     "equal": "resumes from a checkpoint",
@@ -158,7 +158,7 @@ def _describe_lost_worker(strategy: Strategy) -> str:
     if not strategy.can_use_quorum:
         return LOST_WORKER_DESCRIPTIONS[simulated]
     also = " or in a simulation" if simulated == "survives" else ""
-    return f"restarts from checkpoint; with --lighthouse{also}, the others go on"
+    return f"the run ends and can be resumed; with --lighthouse{also}, the others continue"
 
 
 def _describe_equivalences(strategy: Strategy) -> list[str]:

@@ -10,8 +10,7 @@
     │   │   └── IncompatibleComponents  strategy components that cannot be combined
     │   ├── TaskError                   unusable task, batch size or output folder
     │   │   └── UntraceableTaskError    task that can be trained but not predicted
-    │   ├── InsufficientMemoryError     no plan fits in device memory
-    │   └── ScriptError                 script not supported by this engine
+    │   └── InsufficientMemoryError     no plan fits in device memory
     └── RunError                        failure while ranks were running; has rank and step if known
         ├── DeadlockError               no rank can continue
         ├── CollectiveMismatch          ranks disagree on a collective's kind, shapes, dtypes or order
@@ -45,8 +44,8 @@ class GeartrainError(Exception):
             flag, depending on who reads the message.
 
     Example:
-        >>> print(ConfigurationError("{} applies only to {}", Option("max_restarts"), Option("engine", "real")))
-        max_restarts applies only to engine="real"
+        >>> print(ConfigurationError("{} applies only to {}", Option("compile"), Option("engine", "real")))
+        compile applies only to engine="real"
     """
 
     def __init__(self, message: str, *values: object) -> None:
@@ -166,10 +165,6 @@ class InsufficientMemoryError(ConfigurationError):
 
 def _rebuild_memory_error(message: str, required_bytes: int, available_bytes: int) -> InsufficientMemoryError:
     return InsufficientMemoryError(message, required_bytes=required_bytes, available_bytes=available_bytes)
-
-
-class ScriptError(ConfigurationError):
-    """Raised when a script cannot run on this engine. The message names the line and the fix."""
 
 
 class RunError(GeartrainError):

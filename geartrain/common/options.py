@@ -33,9 +33,9 @@ class Option:
         value: The value to show, or None for the bare name. True and False are switches on the command line.
 
     Example:
-        >>> option = Option("max_restarts", 3)
+        >>> option = Option("log_every", 3)
         >>> option.as_argument(), option.as_flag()
-        ('max_restarts=3', '--max-restarts 3')
+        ('log_every=3', '--log-every 3')
     """
 
     name: str

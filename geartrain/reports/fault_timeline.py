@@ -1,11 +1,10 @@
-"""Timeline of an entire run with its injected faults, lost work and restarts."""
+"""Timeline of an entire run with its injected faults."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from geartrain.common.units import format_time
 from geartrain.reports.timeline import (
     RunTimeline,
     TimelineInterval,
@@ -18,16 +17,14 @@ from geartrain.reports.views import FigureView
 from geartrain.training.results.loader import JsonObject, read_step_records
 from geartrain.training.results.run_result import RunResult
 
-_MAX_LISTED_RESTARTS = 12
 _MAX_STEP_GAP_SECONDS = 1e-9  # seconds; steps that are closer than this count as back to back
-_LEGEND = {"compute": "training", "wait": "lost work or restart", "background": "injected fault"}
+_LEGEND = {"compute": "training", "background": "injected fault"}
 
 
 def fault_figure(run: RunResult) -> FigureView | None:
-    """Return the timeline of a run's faults and restarts, or None if it had neither."""
+    """Return the timeline of a run's injected faults, or None if it had none."""
     faults = run.nodes.events
-    restarts = run.restarts
-    if not faults and not restarts:
+    if not faults:
         return None
     run_end = max((rank["time"] for rank in run.nodes.ranks), default=0.0)
     steps_by_rank = defaultdict(list)
@@ -37,18 +34,16 @@ def fault_figure(run: RunResult) -> FigureView | None:
     rows = [
         TimelineRow(
             names[rank],
-            main=[*_training_intervals(steps_by_rank[rank]), *_downtime_intervals(restarts)],
+            main=list(_training_intervals(steps_by_rank[rank])),
             background=[_fault_interval(fault, run_end) for fault in faults if rank in fault["ranks"]],
         )
         for rank in select_ranks_to_display(run.nodes.ranks)
     ]
     timeline = RunTimeline(0, max(1, round(run_end * 1e9)), rows, "the whole run")
     return FigureView(
-        "Faults and restarts",
-        "Thick band: training, dotted where it was stalled or lost. Thin band: faults of the node or its link. "
-        "Hover over an interval for its name.",
+        "Injected faults",
+        "Thick band: training. Thin band: faults of the node or its link. Hover over an interval for its name.",
         timeline=timeline_view(timeline, _LEGEND),
-        notes=_describe_restarts(restarts),
         width="wide",
     )
 
@@ -73,27 +68,5 @@ def _training_intervals(steps: Sequence[JsonObject]) -> Iterator[TimelineInterva
         yield _interval_from_seconds(first["begin"], last["end"], "compute", tooltip)
 
 
-def _downtime_intervals(restarts: Sequence[JsonObject]) -> Iterator[TimelineInterval]:
-    for restart in restarts:
-        time = restart["time"]
-        reason = restart["why"]
-        if restart["lost_work"] > 0:
-            yield _interval_from_seconds(time - restart["lost_work"], time, "wait", f"lost work: {reason}")
-        if restart["resumed"] > time:
-            yield _interval_from_seconds(time, restart["resumed"], "wait", f"restart: {reason}")
-
-
 def _interval_from_seconds(begin: float, end: float, kind: str, tooltip: str) -> TimelineInterval:
     return TimelineInterval(round(begin * 1e9), max(1, round((end - begin) * 1e9)), kind, tooltip)
-
-
-def _describe_restarts(restarts: Sequence[JsonObject]) -> list[str]:
-    lines = [
-        f"{format_time(restart['time'])}: {restart['why']}; {restart['workers']} worker(s) resumed at step "
-        f"{restart['step']} after {format_time(restart['resumed'] - restart['time'])}"
-        + (f", {format_time(restart['lost_work'])} of training were lost" if restart["lost_work"] > 0 else "")
-        for restart in restarts[:_MAX_LISTED_RESTARTS]
-    ]
-    if len(restarts) > _MAX_LISTED_RESTARTS:
-        lines.append(f"and {len(restarts) - _MAX_LISTED_RESTARTS} more restarts")
-    return lines

@@ -291,9 +291,7 @@ def _extrapolate_one_worker(reference: Trial) -> Trial | None:
         if run.baseline is None or run.efficiency is None:
             return None
         time = None
-        if run.restarts and run.quality.steps_to_target:  # one worker is timed without faults
-            time = run.quality.steps_to_target * run.baseline.step_time
-        elif run.timing.time_to_target is not None:
+        if run.timing.time_to_target is not None:
             time = run.timing.time_to_target * run.setup.workers * run.efficiency
         setup = run.setup.model_copy(update={"strategy": ONE_WORKER, "workers": 1, "injects_faults": False})
         alone = RunResult(setup=setup, steps=run.steps).with_quality(
@@ -651,23 +649,6 @@ def _doubt_about_step_time(best: Trial, others: Sequence[Trial]) -> str | None:
     return None
 
 
-def _doubt_about_restarts(best: Trial, others: Sequence[Trial]) -> str | None:
-    """Return how restarts, which are in no step, cost `best` its lead, or None if they do not."""
-    if not any(run.restarts for run in best.runs):
-        return None
-
-    def training_time(trial: Trial) -> float:
-        return fmean(run.timing.training_time or 0.0 for run in trial.runs)
-
-    soonest = min(others, key=training_time)
-    if not is_tie(training_time(best), training_time(soonest)):
-        return None
-    return (
-        f"with its restarts it trained for {format_time(training_time(best))}, "
-        f"and {soonest.strategy} for {format_time(training_time(soonest))}"
-    )
-
-
 def _rank_by_step_time(rivals: Sequence[Trial]) -> _Answer:
     # A run that ends before its strategy first synchronizes would look fastest, since it has sent nothing.
     timed = [trial for trial in rivals if trial.mean_run().covers_period]
@@ -678,10 +659,6 @@ def _rank_by_step_time(rivals: Sequence[Trial]) -> _Answer:
     per_step = f"{format_time(fastest.timing.step_time or 0.0)} per step"
     if not others:
         return _Answer("not checked", f"{fastest.setup.strategy} takes {per_step}", ranking=ranking)
-
-    doubt = _doubt_about_restarts(ranking[0], ranking[1:])
-    if doubt is not None:
-        return _Answer("not checked", f"{fastest.setup.strategy} takes {per_step}, but {doubt}", ranking=ranking)
 
     tied = [run for run in others if _has_equal_steps(fastest, run)]
     outcome: Outcome

@@ -116,11 +116,11 @@ def relay_callback(callback: CallbackList) -> Iterator[RelayedCallback]:
 
 
 def _serve(callback: Callback, server: socket.socket, stop: Connection) -> None:
-    """Pass on events until `stop` is readable and none is left. Each restart of the workers connects anew."""
+    """Pass on events until `stop` is readable and none is left. Each worker that sends events connects once."""
     connections: list[Connection] = []
     while True:
         ready = wait([*connections, server, stop])
-        # The oldest connection comes first, so that the events of a failed attempt precede those of the next.
+        # The oldest connection comes first, to keep the events in order.
         connection = next((connection for connection in connections if connection in ready), None)
         if connection is not None:
             try:

@@ -132,7 +132,6 @@ class TrainingOptions:
     timeout: str | None = _option(
         None, 'End a run that makes no progress for this long. Default: "10 min".', metavar="TIME"
     )
-    max_restarts: int = _option(0, "Times to restart from the last checkpoint after a rank fails.", minimum=0)
     lighthouse: str | None = _option(
         None,
         "Join, as one host, the job of this torchft lighthouse. Its hosts may die, leave and join.",

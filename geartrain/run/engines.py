@@ -71,7 +71,7 @@ def create_engines(
     first = runs[0]
     if first.engine == "real":
         max_workers = workers or max(run.workers for run in runs)
-        return RealEngineFactory(options.timeout, options.max_restarts, max_workers, options.device)
+        return RealEngineFactory(options.timeout, max_workers, options.device)
     if first.engine == "emulated":
         return EmulatedEngineFactory(first.compute, options.timeout)
     return SimulatedEngineFactory(runs, timings_file, options.resume, options.device or "cpu", options.timeout)
@@ -114,17 +114,15 @@ class RealEngineFactory(EngineFactory):
 
     Args:
         timeout: Duration after which a run without progress is aborted. None means 10 min.
-        max_restarts: Number of times the ranks may restart after one fails.
         max_workers: Worker count of the largest run.
         device: See `select_device`.
     """
 
-    def __init__(self, timeout: str | None, max_restarts: int, max_workers: int, device: str | None = None) -> None:
+    def __init__(self, timeout: str | None, max_workers: int, device: str | None = None) -> None:
 
         require_posix("a run on real processes")
         self._device = select_device(device, max_workers)
         self._timeout = parse_timeout(timeout)
-        self._max_restarts = max_restarts
 
     def __call__(self, cluster: Cluster) -> Engine:
         from geartrain.runtime.real.engine import RealEngine
@@ -132,8 +130,8 @@ class RealEngineFactory(EngineFactory):
 
         launch = current_launch()
         if launch.is_launched:
-            return launch.simulated_engine(self._device) or LaunchedEngine(launch, self._device, self._timeout)
-        return RealEngine(self._device, self._timeout, self._max_restarts)
+            return LaunchedEngine(launch, self._device, self._timeout)
+        return RealEngine(self._device, self._timeout)
 
     def compute_model_name(self, cluster: Cluster) -> str:
         return "real time"

@@ -35,7 +35,7 @@ from geartrain.run.preparation import PreparedRun, describe_run, engine_for, pre
 from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.run.run import Run
-from geartrain.run.trained_model import SavedModel, UntrainedModel
+from geartrain.run.trained_model import SavedModel
 from geartrain.runtime.base import Engine
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch
 from geartrain.simulator.compute.models import collect_missing_dtypes
@@ -170,7 +170,6 @@ def _train(
         *record.notes,
         *data_notes(record),
         *_pace_notes(record, run),
-        *map(str, record.restarts),
     ]
     result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
     result = result.replace(notes=(*result.notes, *hint_notes(run, options, result)))
@@ -367,10 +366,7 @@ def keep_model(result: RunResult, trainer: Trainer, options: RunOptions, folder:
 
 
 def with_models(result: RunResult, task: Task, options: RunOptions, folder: Path | None) -> RunResult:
-    """Attach the final and the best model in `folder`, or stand-ins after a training on placeholders."""
-    if options.shapes_only:
-        untrained = UntrainedModel(task, options.seed)
-        return result.with_model(untrained).with_best_model(untrained)
+    """Attach the final and the best model in `folder`."""
     if folder is None or not options.keep_model:
         return result
     if result.quality.best_step is not None:

@@ -44,7 +44,7 @@ _PIECE_BYTES = 4 * 2**20  # of a file in the store at a time; chosen
 
 def find_disks(launch: LaunchedJob, out: Path | None) -> Disks:
     """Return which processes see the same folder `out`. Without one, each machine has a temporary folder."""
-    if launch.topology is None or launch.size == 1 or launch.is_simulated or (out is not None and is_remote(out)):
+    if launch.topology is None or launch.size == 1 or (out is not None and is_remote(out)):
         return SHARED_DISK
     attempt = launch.on_rank_zero(lambda: uuid.uuid4().hex)
     if out is None:

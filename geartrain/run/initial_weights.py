@@ -45,7 +45,7 @@ def with_weights_of_first_host(launch: LaunchedJob, task: Task, seed: int) -> Ta
     Frozen parameters stay as they are: checkpoints leave them out, so a host with another base model is an error. So
     does a model that is too large to build in every process, whose workers compare their weights themselves.
     """
-    if launch.size == 1 or launch.is_simulated:
+    if launch.size == 1:
         return task
     tensors = {}
     with launch.together(), report_user_errors():

@@ -22,7 +22,7 @@ def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakd
     summary = summarise(record, breakdown)
     finished = list(breakdown.finished_steps())
     steps = finished[-1] + 1 if finished else result.steps  # the log of a resumed run may lack the earlier steps
-    result = result.replace(steps=steps, restarts=to_jsonable(record.restarts))
+    result = result.replace(steps=steps)
     result = result.with_quality(
         losses=result.quality.losses | global_losses(record.logs),
         strategy_metrics=mean_strategy_metrics(record.logs, result.quality.strategy_metrics),
@@ -123,11 +123,10 @@ def mean_strategy_metrics(logs: Sequence[RankLog], earlier: dict[str, dict[int, 
     for log in logs:
         if log.role != "worker":
             continue
-        by_step = {entry.step + 1: entry for entry in log.steps}  # after a restart, the later entry counts
-        for step, entry in by_step.items():
+        for entry in log.steps:
             for name, value in entry.values.items():
                 if not is_reserved_step_value(name) and isinstance(value, int | float) and math.isfinite(value):
-                    values.setdefault(name, {}).setdefault(step, []).append(value)
+                    values.setdefault(name, {}).setdefault(entry.step + 1, []).append(value)
     metrics = dict(earlier)
     for name, values_by_step in values.items():
         means = {step: fmean(values_by_step[step]) for step in sorted(values_by_step)}
@@ -140,9 +139,7 @@ def _entries_with_loss(logs: Sequence[RankLog]) -> list[StepLogEntry]:
     entries = []
     for log in logs:
         if log.role == "worker":
-            # After a restart the log has some steps twice, and the later one counts.
-            by_step = {entry.step: entry for entry in log.steps}
-            entries += [entry for entry in by_step.values() if entry.values.get("loss") is not None]
+            entries += [entry for entry in log.steps if entry.values.get("loss") is not None]
     return entries
 
 

@@ -33,7 +33,6 @@ class RunOptions(TrainingOptions):
         out: The folder for this run's files, which may be a URL. The caller creates and locks it.
         name: Tells the run from the others of its comparison, or of `train_many`.
         keep_model: Collect the model at the end, and save it if there is a folder.
-        shapes_only: The weights are placeholders, so the result gets an `UntrainedModel` instead.
         seed_varies: Whether a comparison repeats the run with other seeds.
         batch_varies, given_steps, schedule_steps: See `RunSetup`.
         is_one_worker: Whether a comparison has added the run to see if distributing pays; see `ONE_WORKER`.
@@ -48,7 +47,6 @@ class RunOptions(TrainingOptions):
 
     name: str = ""
     keep_model: bool = False
-    shapes_only: bool = False
 
     seed_varies: bool = False
     batch_varies: bool = False
@@ -256,13 +254,6 @@ class RunOptions(TrainingOptions):
             )
         if run.engine != "real":
             self.check_checkpoints_by_steps()
-        if self.max_restarts and run.engine != "real":
-            raise ConfigurationError(
-                "{} applies only to {}; leave it out. Simulated runs continue by themselves after what the cluster's "
-                "[[events]] plan",
-                Option("max_restarts", self.max_restarts),
-                Option("engine", "real"),
-            )
         if self.lighthouse is not None:
             self._check_lighthouse(run)
         if self.compile and run.engine != "real":

@@ -47,16 +47,16 @@ def agree_on_runs(runs: Sequence[Run], options: RunOptions) -> list[Run]:
     """Compare runs of one task between the processes of the launch, and return them ready to train there.
 
     Raises:
-        ConfigurationError: If the processes differ, are too few, or have an option that is the launcher's job.
+        ConfigurationError: If the processes differ, are too few, or would delete their checkpoints on a restart.
     """
     launch = current_launch(runs[0].engine)
-    _check_restart_options(launch, options)
+    _check_overwrite(launch, options)
     check_same(launch, {"out": _text(options.out)}, _OUT_ADVICE)
     check_same(launch, _describe_options(runs, options))
     for run in runs:
         launch.check_size(run.workers, len(run.strategy.roles(run.workers).services))
     task = runs[0].task
-    if launch.size == 1 or launch.shapes_only or task is None:
+    if launch.size == 1 or task is None:
         return list(runs)
 
     with report_user_errors():
@@ -108,18 +108,10 @@ def _text(value: object) -> str:
     return re.sub(r" at 0x[0-9a-fA-F]+", "", str(value))
 
 
-def _check_restart_options(launch: LaunchedJob, options: RunOptions) -> None:
+def _check_overwrite(launch: LaunchedJob, options: RunOptions) -> None:
     if launch.topology is None:
         return
     env = launch.topology.env
-    if options.max_restarts:
-        raise ConfigurationError(
-            "{} has no effect under a launcher, because only that can restart its processes\n"
-            "  let {} restart the job, and give {}",
-            Option("max_restarts", options.max_restarts),
-            env.launcher,
-            Option("resume", True),
-        )
     if options.overwrite and env.may_restart:
         raise ConfigurationError(
             "{} would delete the checkpoints whenever {} restarts the job\n  give {}, with a new folder to start again",

@@ -49,20 +49,3 @@ class SavedModel:
         if file_checksum(self._folder / ".metadata") != self._checksum:  # it holds a unique ID of the save
             raise OutputError(f"the weights of this run in {str(self._folder)!r} have been deleted or replaced")
         return read_final_weights(self._folder)
-
-
-class UntrainedModel:
-    """The `ModelSource` of a training on placeholders, with which the rest of a simulated script can run."""
-
-    def __init__(self, task: Task, seed: int) -> None:
-        self._task = task
-        self._seed = seed
-        self._module: nn.Module | None = None
-
-    def load(self) -> nn.Module:
-        if self._module is None:
-            self._module = self._task.build_model(self._seed).eval()
-        return self._module
-
-    def save(self, folder: Path) -> None:
-        """Save nothing, because `folder` may hold a trained model."""

@@ -61,7 +61,7 @@ def check_faults_supported(cluster: Cluster, engine: str) -> None:
         raise ConfigurationError(
             "cluster {!r} has injected faults ([[events]]), {}, "
             "which engine {} does not support{}; the simulated one does.\n"
-            "  use {} or `geartrain simulate`, or remove the events from the cluster file",
+            "  use {}, or remove the events from the cluster file",
             cluster.name,
             actions,
             engine,

@@ -3,29 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 
 from geartrain.runtime.real.script_context import script_context
 from geartrain.training.core.context import Context
 from geartrain.training.core.quorum import Quorum
 
-_context_provider: Callable[[], Context | None] | None = None
 _lighthouse: str | None = None
-
-
-def set_context_provider(provider: Callable[[], Context | None]) -> None:
-    """Make `init` ask `provider` first. For a process that is a simulated rank, and has no real process group."""
-    global _context_provider
-    _context_provider = provider
 
 
 def init(*, lighthouse: str | None = None) -> Context:
     """Initialize distributed training in your own script and return this rank's `Context`.
 
-    Under torchrun, srun, mpirun, Ray Train, a PyTorchJob or `geartrain run`, the context covers all launched processes
+    Under torchrun, srun, mpirun, Ray Train or a PyTorchJob, the context covers all launched processes
     and uses the backend of the default process group. If the script has not created that group, it is created here:
     with NCCL if each rank has its own CUDA device, otherwise with Gloo. A line on stderr reports the detected setup.
-    Under `geartrain simulate`, this returns the simulated rank's context. Without a launcher, the world size is 1.
+    On the simulated engine, this returns the simulated rank's context. Without a launcher, the world size is 1.
 
     All ranks must call this at the same point, because it creates a process group. Later calls return the same context
     until the default group changes.
@@ -61,4 +53,4 @@ def _current_simulated_rank_context() -> Context | None:
     if sim_thread is not None:  # a simulated rank thread, which already has a context
         context: Context = sim_thread.state.rank.context
         return context
-    return None if _context_provider is None else _context_provider()
+    return None

@@ -104,7 +104,7 @@ class Callback:
         """Raise `ConfigurationError` if this callback cannot work in the run. Called before any worker starts."""
 
     def on_start(self, step: int) -> None:
-        """Called when training starts after `step` completed steps, and again if it restarts from a checkpoint."""
+        """Called when training starts or resumes, after `step` completed steps."""
 
     def on_step(self, step: int) -> None:
         """Called after every step of one worker, with the number of steps that it has completed."""

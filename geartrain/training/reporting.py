@@ -193,10 +193,7 @@ class StepReporter:
     def take_due_requests(self, step: int) -> set[RequestKind]:
         """Return what all workers do after `step`."""
         expects_request = self._reads_every_step or (self._waits_for_answer and self.logs(step))
-        due = self.agreement.take_due(step + 1, expects_request=expects_request)
-        if due & {"stop", "target"} or step + 1 == self._config.steps:
-            due.discard("resize")  # no step is left for the new workers
-        return due
+        return self.agreement.take_due(step + 1, expects_request=expects_request)
 
     def checkpoint_saved(self, steps: int, path: Path) -> None:
         """Tell the callbacks of a complete checkpoint. Call on the one worker that has completed it."""

@@ -1,6 +1,6 @@
 """How the workers agree on a step after which to save or stop.
 
-A target, a callback, a timer, a signal and a change of membership all post a `StepRequest` to one coordination log.
+A target, a callback, a timer and a signal all post a `StepRequest` to one coordination log.
 It takes effect after the first step that no worker has passed. All workers read the log in the same order, so they
 find the same step. How far the others are, they learn in the way that costs nothing on their clock:
 
@@ -42,7 +42,7 @@ _LONG_TRANSFER_COUNT = 6  # See `transfer_count`: an exchange of 3 s may soon ta
 _IDLE_POLL_SECONDS = 0.2
 _BUSY_POLL_SECONDS = 0.01
 
-RequestKind = Literal["checkpoint", "stop", "target", "resize", "preemption", "reserve"]
+RequestKind = Literal["checkpoint", "stop", "target", "preemption", "reserve"]
 
 
 @runtime_checkable
@@ -65,15 +65,13 @@ class StepRequest(CoordinationMessage):
 
     Attributes:
         kind: "checkpoint" saves and continues. "stop" ends the training as if that step were its last; so does
-            "target", but without a checkpoint. "resize" and "preemption" save and exit without a final model.
+            "target", but without a checkpoint. "preemption" saves and exits without a final model.
             "reserve" keeps a copy of the state before the last step of every later period.
         steps: When to act, if the workers are waiting for the sender, who thus knows how far they are.
-        period: Act only after a multiple of this many steps.
     """
 
     kind: RequestKind
     steps: int | None = None
-    period: int = 1
 
 
 @dataclass(frozen=True)
@@ -129,7 +127,7 @@ class RequestSchedule(LogSummary):
 
     def add(self, request: StepRequest, earliest: int) -> None:
         """Schedule `request`, given the first number of steps that no worker has passed."""
-        steps = request.steps or math.ceil(earliest / request.period) * request.period
+        steps = request.steps or earliest
         self.kinds_by_steps.setdefault(steps, set()).add(request.kind)
 
     def follow(self, messages: Iterable[CoordinationMessage]) -> bool:

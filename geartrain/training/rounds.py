@@ -55,30 +55,23 @@ def plan_clients(
     task: Task,
     num_workers: int,
     saved_clients: int = 0,
-    original_workers: int = 0,
-    original_ranks: Sequence[int] = (),
 ) -> ClientPlan:
     """Return the plan of a run. Raises `ConfigurationError` if clients, workers and strategy do not fit together.
 
     Args:
         saved_clients: The clients of a run that began with one for each worker. If it resumes with fewer workers, the
             last clients have left.
-        original_workers, original_ranks: If nodes have left: the workers' number before, and the ranks that remain.
     """
     num_replicas = strategy.data_shard(0, num_workers)[1]
     source = _client_source(strategy, task)
     num_clients = num_replicas
     residents: Sequence[int] | None = range(num_replicas)
     if source is not None:
-        original_replicas = strategy.data_shard(0, original_workers or num_workers)[1]
-        num_clients = source.num_clients or saved_clients or original_replicas
-        if (source.num_clients or 0) > original_replicas:
+        num_clients = source.num_clients or saved_clients or num_replicas
+        if (source.num_clients or 0) > num_replicas:
             residents = None
-        elif original_ranks:
-            remaining = sorted({strategy.data_shard(rank, original_workers)[0] for rank in original_ranks})
-            residents = remaining[:num_replicas]
         # A single worker is the baseline that has all the data.
-        is_alone = original_replicas == 1 and saved_clients <= 1
+        is_alone = num_replicas == 1 and saved_clients <= 1
         if is_alone and strategy.effect == "exact" and source.data is not None:
             return ClientPlan(source=None, num_clients=1, residents=[0], num_replicas=1, cohort_size=1)
     if num_clients < num_replicas:

@@ -106,7 +106,6 @@ class WorkerResult:
         reached: When the targets were met, or None.
         nonfinite_step: The step in which the weights, or another worker's loss, became NaN or infinite.
         resumed_from_step: Steps completed before resuming, or None if the run started from scratch.
-        resize_step: Steps completed when all workers saved and exited to resize, or None if the run finished.
         preempted_step: Steps completed when all workers saved and exited because the job was pre-empted, or None.
     """
 
@@ -124,7 +123,6 @@ class WorkerResult:
     reached: ReachedTarget | None = None
     nonfinite_step: int | None = None
     resumed_from_step: int | None = None
-    resize_step: int | None = None
     preempted_step: int | None = None
 
     @property
@@ -157,7 +155,7 @@ class Trainer:
         plateau_mode: The `mode` of the task's `ReduceLROnPlateau`, to step it after each periodic evaluation.
         worker_speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
         measures_speeds: Whether the workers measure their speeds before they train, instead of `worker_speeds`.
-        num_clients, original_workers, original_ranks: See `plan_clients`.
+        num_clients: See `plan_clients`.
         task_label: The task with its options, which must match on resume. Defaults to the task's name.
         weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
         target_weights_folder: Where to save the evaluated model that meets the targets. The final model may miss
@@ -191,8 +189,6 @@ class Trainer:
     worker_speeds: Sequence[float] | None = None
     measures_speeds: bool = False
     num_clients: int = 0
-    original_workers: int = 0
-    original_ranks: Sequence[int] = ()
     task_label: str = ""
     weights_folder: Path | None = None
     target_weights_folder: Path | None = None
@@ -236,14 +232,12 @@ class Trainer:
 
     @property
     def has_changing_members(self) -> bool:
-        """Whether simulated nodes may come and go without a restart. Synchronized batch norm needs all of them."""
+        """Whether simulated nodes may leave and join during the run. Synchronized batch norm needs all of them."""
         return self.strategy.can_skip_steps and not self.task.sync_batch_norm
 
     def client_plan(self, num_workers: int) -> ClientPlan:
         """Return how the task's clients are spread over the workers."""
-        return plan_clients(
-            self.strategy, self.task, num_workers, self.num_clients, self.original_workers, self.original_ranks
-        )
+        return plan_clients(self.strategy, self.task, num_workers, self.num_clients)
 
     def local_batch_sizes(self, ctx: Context) -> list[int] | None:
         """Return each replica's share of the batch by its speed, or None for equal shares. All workers call this."""
@@ -335,7 +329,7 @@ def check_finished(record: RunRecord) -> None:
     """Raise `RunError` unless the `Trainer` that produced `record` ran to its end, and so has a final model."""
     results = [result for result in record.results if result is not None]  # services and lost workers have none
     nonfinite_steps = [result.nonfinite_step for result in results if result.nonfinite_step is not None]
-    exit_steps = [result.preempted_step or result.resize_step for result in results]
+    exit_steps = [result.preempted_step for result in results]
     exit_step = max(filter(None, exit_steps), default=None)
     error: RunError
     if nonfinite_steps:
@@ -348,7 +342,7 @@ def check_finished(record: RunRecord) -> None:
             "  continue from the previous one with {}",
             Option("resume", True),
         )
-    elif exit_step is not None and not record.interrupted:  # only a pre-emption keeps a resized run from restarting
+    elif exit_step is not None and not record.interrupted:
         error = PreemptedError(
             "the job was pre-empted, and saved a checkpoint after step {}\n  continue with {}",
             exit_step,
@@ -550,12 +544,11 @@ class _WorkerLoop:
 
         self._report_checkpoints(wait=True)
         is_finite = self._check_losses()
-        resize_step = completed_steps if is_finite and "resize" in requested else None
         preempted_step = completed_steps if is_finite and "preemption" in requested else None
         metrics = {}
         if host is not None and preempted_step is not None:
             host.raise_if_lost(is_saved=self._checkpoint_manager is not None)
-        if is_finite and resize_step is None and preempted_step is None:
+        if is_finite and preempted_step is None:
             metrics = self._finish(completed_steps)
             reporter.end(completed_steps if host is None else host.step, metrics)
         sharded = self._batches if isinstance(self._batches, ShardedBatches) else None
@@ -574,7 +567,6 @@ class _WorkerLoop:
             reached=self._monitor.reached,
             nonfinite_step=self._nonfinite_step,
             resumed_from_step=first_step or None,
-            resize_step=resize_step,
             preempted_step=preempted_step,
         )
 
@@ -822,7 +814,7 @@ class _WorkerLoop:
         self._report_checkpoints()
         completed_steps = step + 1
         ends_early = "stop" in requested or self._has_completed_schedule()
-        if requested & {"checkpoint", "resize", "preemption"}:
+        if requested & {"checkpoint", "preemption"}:
             # The grace period of a pre-empted job may be too short to average the replicas over a slow link.
             is_hurried = "preemption" in requested and not self._reporter.evaluates(step)
             self._save(manager, completed_steps, averages=not is_hurried)

@@ -2,7 +2,7 @@
 
 Each family of strategies is represented by one member, with options under which it must equal a plain loop. It trains
 half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint. In the
-family "restart", a worker also dies in the second half. In "quorum", two hosts on this machine train the first half,
+family "quorum", two hosts on this machine train the first half,
 and one of them then loses its checkpoint and gets the state from the other.
 """
 
@@ -73,7 +73,6 @@ _CORE_FAMILIES = {
     "local": "local_sgd:period=1",
     "decentralized": "dpsgd:graph=uniform,order=adapt_then_combine",
     "servers": "parameter_server",
-    "restart": "ddp",
     "quorum": "ddp",
 }
 """The strategy that stands for each family. `degree` is the smallest divisor of the number of workers above 1."""
@@ -238,10 +237,6 @@ def _run_self_test(
     device = select_device(requested_device, workers)
     degree = next((divisor for divisor in range(2, workers + 1) if workers % divisor == 0), 1)
     strategies = {family: strategy.format(degree=degree) for family, strategy in list_families().items()}
-    if launch.is_launched:
-        strategies.pop("restart", None)  # that is up to the launcher, which would start the whole test again
-    if launch.is_simulated:
-        strategies.pop("quorum", None)  # its hosts are real processes
     tester = _FamilyTester(workers, device, degree)
 
     make_folder(out)
@@ -374,14 +369,11 @@ class _FamilyTester:
             return current_launch().on_rank_zero(lambda: self._test_quorum(result, folder))
         if self._workers == 1 and family not in _FAMILIES_FOR_ONE_WORKER:
             return replace(result, reason="this needs at least two workers")
-        crash_file = folder.with_suffix(".crash") if family == "restart" else None
         phase = "training"
         try:
-            first = self._train(strategy, folder, _RESUME_STEP, crash_file)
+            first = self._train(strategy, folder, _RESUME_STEP)
             phase = "resuming"
-            if crash_file is not None:
-                crash_file.touch()
-            resumed = self._train(strategy, folder, STEPS, crash_file)
+            resumed = self._train(strategy, folder, STEPS)
             result = self._judge(result, first, resumed)
         except PreemptedError:
             raise
@@ -414,9 +406,9 @@ class _FamilyTester:
             return min(self._workers, default_num_workers("real", self._device, strategy))
         return self._workers
 
-    def _train(self, strategy: str, folder: Path, steps: int, crash_file: Path | None) -> RunResult:
+    def _train(self, strategy: str, folder: Path, steps: int) -> RunResult:
         return train(
-            self._make_task(loss=partial(_loss, crash_file=crash_file)),
+            self._task,
             strategy=strategy,
             steps=steps,
             workers=self._num_workers_for(strategy),
@@ -424,7 +416,6 @@ class _FamilyTester:
             device=self._device,
             out=folder,
             resume=steps > _RESUME_STEP,
-            max_restarts=0 if crash_file is None else 1,
             evaluate=False,
             timeout=_TIMEOUT,
             progress=False,
@@ -446,8 +437,6 @@ class _FamilyTester:
                 )
         if resumed.resumed_from != _RESUME_STEP:
             return replace(result, reason=f"the second run did not resume from step {_RESUME_STEP}")
-        if result.family == "restart" and not resumed.restarts:
-            return replace(result, reason="no worker was restarted")
         if not weight_error <= _TOLERANCE:
             return replace(result, reason="the losses are right, but the saved model has other weights")
         return replace(result, outcome="passed")
@@ -511,10 +500,7 @@ def _dataset(tokens: Tensor) -> TensorDataset:
     return TensorDataset(tokens, (7 * tokens + 1) % _VOCAB_SIZE)
 
 
-def _loss(model: nn.Module, batch: Any, crash_file: Path | None = None) -> Tensor:
-    if crash_file is not None and os.environ.get("RANK") == "1" and crash_file.exists():
-        crash_file.unlink()
-        os._exit(1)  # while the others wait in a collective
+def _loss(model: nn.Module, batch: Any) -> Tensor:
     inputs, targets = batch
     if inputs.is_cuda:  # in a worker's process; some containers turn on TF32, which would exceed the tolerance
         torch.set_float32_matmul_precision("highest")

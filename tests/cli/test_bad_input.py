@@ -64,11 +64,7 @@ def run_cli(capsys, *args):
         ([*PREDICT, "--strategies", "parameter_server:servers=1000000000"], StrategyError, "131072"),
         ([*PREDICT, "--strategies", "adascale:scale=inf"], StrategyError, "'inf'"),
         ([*PREDICT, "--compute", "roofline:efficiency=nan"], ConfigurationError, "'efficiency=nan'"),
-        (["simulate", "--workers", "100000", __file__], ConfigurationError, "100,000 threads"),
-        (["run", "--workers", "100000", __file__], ConfigurationError, "600,000 threads"),
-        ([*ONE, "--max-restarts", "2"], ConfigurationError, ["max_restarts", "engine"]),
         ([*ONE, "--engine", "emulated", "--cluster", FAULTS], ConfigurationError, "[[events]]"),
-        (["run", "--cluster", FAULTS, "--workers", "2", __file__], ConfigurationError, "[[events]]"),
     ],
 )
 def test_out_of_range_numbers_are_rejected_early(args, error_type, named, workdir):

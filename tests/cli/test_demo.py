@@ -28,7 +28,7 @@ def test_demo_finds_a_clear_winner_survives_a_lost_node_and_writes_one_report(wo
     assert {"ddp", "single"} <= set(verdict.scope.ranked[1:])
 
     fault = json.loads((out / "fault" / "run.json").read_text())
-    assert list(fault["nodes"]["lost_workers"]) == ["3"] and not fault["restarts"]
+    assert list(fault["nodes"]["lost_workers"]) == ["3"]
     assert fault["quality"]["metrics"]["loss"] < 1  # guessing gives 2.3
     assert (out / "fault" / "model" / "model.safetensors").is_file()
 

@@ -52,7 +52,7 @@ def test_as_json(capsys):
     shown = json.loads(capsys.readouterr().out)
     assert shown["options"]["bucket_size"]["value"] == "none"
     assert shown["needs"] == ["attachable"]
-    assert shown["lost worker"].endswith("the others go on") and shown["resize"] == "resumes from a checkpoint"
+    assert shown["lost worker"].endswith("the others continue") and shown["resize"] == "resumes from a checkpoint"
 
 
 @pytest.mark.extended
@@ -71,8 +71,8 @@ def test_lists_give_a_line_and_a_source_each(name, capsys):
 
 def test_strategy_list_shows_lost_worker_behavior(capsys):
     rows = {row["name"]: row["lost worker"] for row in json.loads(run_cli(capsys, "list", "strategies", "--json")[1])}
-    assert rows["adpsgd"] == "restarts from checkpoint; in a simulation, the others go on"
-    assert rows["fsdp"] == "restarts from checkpoint"
+    assert rows["adpsgd"] == "the run ends and can be resumed; in a simulation, the others continue"
+    assert rows["fsdp"] == "the run ends and can be resumed"
 
 
 def test_a_size_in_place_of_a_gpu_is_answered_with_the_cards_of_that_size(capsys):

@@ -17,7 +17,7 @@ from geartrain.runtime.launch.child_processes import ChildProcess
 @pytest.mark.parametrize(
     ("option", "argument", "flag"),
     [
-        (Option("max_restarts"), "max_restarts", "--max-restarts"),
+        (Option("log_every"), "log_every", "--log-every"),
         (Option("overwrite", True), "overwrite=True", "--overwrite"),
         (Option("fake_cuda", False), "fake_cuda=False", "--no-fake-cuda"),
         (Option("steps", 0), "steps=0", "--steps 0"),

@@ -234,16 +234,15 @@ _RUN_FILES = (
 
 @cache
 def _comparison_files():
-    """Return the files of a finished comparison by name, with a fault and a restart added to its run."""
+    """Return the files of a finished comparison by name, with a fault added to its run."""
     command = "compare --task digits --strategies ddp --workers 2 --steps 11 --target-loss 2.29 --jobs 1 --out"
     with tempfile.TemporaryDirectory() as folder:
         code, output = call([*command.split(), folder])
         assert code == 0, output
         fault = {"begin": 0.001, "end": None, "what": "dies", "where": "node-1", "ranks": [1]}
-        restart = {"time": 0.002, "resumed": 0.003, "step": 1, "lost_work": 0.001, "workers": 2, "why": "node-1 died"}
         edit_file(
             Path(folder, RUN, "run.json"),
-            lambda run: {**run, "nodes": {**run["nodes"], "events": [fault]}, "restarts": [restart]},
+            lambda run: {**run, "nodes": {**run["nodes"], "events": [fault]}},
         )
         return {path.relative_to(folder): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 

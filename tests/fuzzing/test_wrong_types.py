@@ -34,7 +34,7 @@ def valid_files(tmp_path, monkeypatch):
     ("command", "file", "key", "value", "expected"),
     [
         ("report runs", f"runs/{RUN}/run.json", "timing.step_time", "0.5", "a number"),
-        ("report runs", f"runs/{RUN}/run.json", "restarts[0].time", None, "a number"),
+        ("report runs", f"runs/{RUN}/run.json", "nodes.events[0].begin", None, "a number"),
         ("report runs", f"runs/{RUN}/run.json", "files", {"/dev/zero": ""}, "'steps.jsonl'"),
         ("report runs", "runs/grid.json", f"runs.{RUN}.workers", True, "an integer"),
         (EXPORT, f"runs/{RUN}/run.json", "setup.config", [], "an object"),

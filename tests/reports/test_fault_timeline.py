@@ -1,12 +1,10 @@
-"""Tests for the timeline of faults and restarts."""
+"""Tests for the timeline of faults."""
 
-import re
 from math import inf
 
 from geartrain.reports.fault_timeline import fault_figure
 from geartrain.simulator.cluster.fault_schedule import FaultEvent
 from geartrain.training.results.loader import read_run
-from geartrain.training.trace.rank_log import Restart
 from tests.reports.html_helpers import figure_html
 from tests.reports.run_folders import make_record, write_run
 
@@ -18,19 +16,15 @@ def make_faulty_run(folder):
         FaultEvent(begin=end / 4, end=inf, what="dies", where="node-1", ranks=(1,)),
         FaultEvent(begin=0.0, end=end / 8, what="loses 1 %", where="node-0.up", ranks=(0,)),
     ]
-    record.restarts = [
-        Restart(time=end / 4, resumed=end / 2, step=1, lost_work=end / 8, workers=1, why="node-1 died"),
-    ]
     return read_run(write_run(folder, record))
 
 
-def test_figure_shows_faults_and_restarts(tmp_path):
+def test_figure_shows_faults(tmp_path):
     figure = figure_html(fault_figure(make_faulty_run(tmp_path)))
-    assert "Faults and restarts" in figure
+    assert "Injected faults" in figure
     assert 'class="zoom"' in figure  # the script fails on a timeline without it
-    for expected in ("node-1: dies", "node-0.up: loses 1 %", "lost work: node-1 died", "restart: node-1 died"):
+    for expected in ("node-1: dies", "node-0.up: loses 1 %"):
         assert expected in figure
-    assert re.search(r"node-1 died; 1 worker resumed at step 1 after \S+ ms, \S+ ms of training were lost", figure)
 
 
 def test_run_without_faults_has_no_figure(tmp_path):

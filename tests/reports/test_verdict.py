@@ -323,12 +323,6 @@ def test_order_of_the_runs_does_not_change_the_answer(runs):
     assert (verdict.winner, verdict.scope.ranked) == ("ddp", ("ddp", "servers", "slowest"))
 
 
-@pytest.mark.parametrize(("training_time", "outcome"), [(75.0, "not checked"), (5.0, "winner")])
-def test_shortest_step_does_not_win_if_restarts_cost_its_lead(training_time, outcome):
-    restarted = with_fields(FAST, training_time=training_time, restarts=[{"lost_work": 1.0}])
-    assert verdict_of(restarted, SLOW.with_timing(training_time=15.0)).outcome == outcome
-
-
 def stopped(run, seconds, **values):
     """Return two seeds of `run` that ended after `seconds` without reaching the target."""
     return [with_fields(seed, training_time=seconds, steps=50, **values) for seed in reaching(run, None, None)]

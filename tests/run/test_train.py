@@ -144,7 +144,6 @@ def test_earlier_run_is_only_replaced_on_request(tmp_path):
         ({"checkpoint_every": 2}, "checkpoint_every"),
         ({"resume": "runs/a"}, "True or False"),
         ({"task": "alexnet"}, "workload"),
-        ({"max_restarts": 1}, "max_restarts"),
     ],
 )
 def test_invalid_arguments_raise(options, message):

@@ -15,7 +15,6 @@ from geartrain.training.core.control_plane import CoordinationMessage
 from geartrain.training.requests import RealTimeAgreement, StepRequest, VirtualTimeAgreement
 
 WORKERS = 3
-PERIOD = 7
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -33,7 +32,7 @@ def test_drifting_workers_agree_on_every_request(clock, seed, monkeypatch):
         agreement = RealTimeAgreement(ctx, 0, 0.0) if clock == "real" else VirtualTimeAgreement(ctx, 0)
         planned = {
             rng.randrange(1, 5): StepRequest("checkpoint"),
-            rng.randrange(5, 10): StepRequest("resize", period=PERIOD),
+            rng.randrange(5, 10): StepRequest("stop"),
             rng.randrange(20, 25): StepRequest("preemption"),
         }
         history = []
@@ -54,11 +53,10 @@ def test_drifting_workers_agree_on_every_request(clock, seed, monkeypatch):
         first, *others = pool.map(train, range(WORKERS))
     assert others == [first] * (WORKERS - 1)
     assert {kind for _, kind in first} >= {"checkpoint", "preemption"}
-    assert all(steps % PERIOD == 0 for steps, kind in first if kind == "resize")
 
 
 def test_text_from_the_store_builds_only_messages():
-    request = StepRequest("resize", period=4)
+    request = StepRequest("stop", steps=4)
     assert CoordinationMessage.from_json(request.to_json()) == request
     with pytest.raises(KeyError):
         CoordinationMessage.from_json('["Popen", {"args": "true"}]')

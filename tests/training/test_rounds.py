@@ -52,7 +52,7 @@ def regression(**changes):
 
 
 def train(task, strategy, steps, workers=4, events=(), **options):
-    cluster = CLUSTER.model_copy(update={"events": tuple(events), "recovery": RecoveryTimes(detect=0.01, restart=1)})
+    cluster = CLUSTER.model_copy(update={"events": tuple(events), "recovery": RecoveryTimes(detect=0.01)})
     options = {"engine": "simulated", "cluster": cluster, "batch": LOCAL_BATCH * workers} | options
     return gt.train(task, strategy=strategy, steps=steps, workers=workers, progress=False, **options)
 
@@ -377,12 +377,11 @@ def test_resumes_exactly(tmp_path, clients, options, has_events):
 
 
 @pytest.mark.parametrize("action", ["leaves", "dies"])
-@pytest.mark.parametrize("strategy", ["fedavg:period=2", "ddp", "peer_to_peer"])
+@pytest.mark.parametrize("strategy", ["fedavg:period=2", "ddp"])
 def test_data_leaves_with_its_client(strategy, action):
     seen = []
-    result = train(recording_task(seen), strategy, 12, events=[InjectedFault(at=1e-9, node=1, action=action)])
+    train(recording_task(seen), strategy, 12, events=[InjectedFault(at=1e-9, node=1, action=action)])
     assert set(seen[-18:]) == {0, 2, 3}
-    assert bool(result.restarts) == (strategy == "peer_to_peer")
 
 
 def test_resuming_with_fewer_workers_does_not_split_the_data_again(tmp_path):
@@ -440,12 +439,7 @@ def test_members_agree_after_much_churn(strategy):
     task = regression(eval_data=client_data(0), ema_decay=0.5)
     cluster = CLUSTER.model_copy(update={"events": tuple(events), "recovery": RecoveryTimes(detect=interval / 9)})
     result = train(task, strategy, 40, cluster=cluster, evaluate_every=4)
-    assert (
-        result.steps == 40
-        and len(result.quality.evaluations) == 10
-        and len(result.nodes.events) > 4
-        and not result.restarts
-    )
+    assert result.steps == 40 and len(result.quality.evaluations) == 10 and len(result.nodes.events) > 4
     assert result.quality.metrics["loss"] == pytest.approx(loss(result.model, client_data(0).tensors).item())
     assert result.quality.metrics["loss"] < 9
 

@@ -132,8 +132,8 @@ def test_quorum_passes_on_loopback_and_leaves_nothing(monkeypatch, tmp_path):
 
 @pytest.mark.multi
 @pytest.mark.slow
-def test_overlap_and_restart_pass(monkeypatch, tmp_path):
-    keep_families(monkeypatch, "overlapped", "restart")
+def test_overlap_passes(monkeypatch, tmp_path):
+    keep_families(monkeypatch, "overlapped")
     report = gt.self_test(out=tmp_path)
     assert report.outcome == "passed", str(report)
 

@@ -18,7 +18,6 @@ from geartrain.cli.flags import (
     JsonFlag,
     LogEveryFlag,
     LogToFlag,
-    MaxRestartsFlag,
     OverwriteFlag,
     TimeoutFlag,
     TrustFlag,
@@ -189,7 +188,6 @@ def compare(
     overwrite: OverwriteFlag = False,
     trust: TrustFlag = False,
     timeout: TimeoutFlag = None,
-    max_restarts: MaxRestartsFlag = 0,
     device: DeviceFlag = None,
     details: DetailsFlag = False,
     as_json: JsonFlag = False,
@@ -240,8 +238,6 @@ def compare(
     }
     if search or (resume is not None and is_search_folder(resume)):
         given_flags = {name: value for name, value in {**flags, "budget": budget}.items() if name in given}
-        if max_restarts:
-            given_flags["max_restarts"] = max_restarts
         run_search = partial(search_from_flags, given_flags, folder, plot, resume is not None, overwrite, jobs, timeout)
         with allow_code_from_data_files(trust):
             raise typer.Exit(
@@ -271,7 +267,6 @@ def compare(
             overwrite=overwrite and (folder is not None or plot is None),
             jobs=jobs,
             timeout=timeout,
-            max_restarts=max_restarts,
             progress=True,
         )
 

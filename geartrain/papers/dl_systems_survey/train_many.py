@@ -114,7 +114,7 @@ def train_many(config: TrainManyConfig) -> TrainManyResult:
     next model and keeps it to its end. A model whose loss diverges does not stop the others.
 
     So `workers` is the number of devices, and `strategy` is how a model trains on its device, such as
-    "fsdp:cpu_offload=true". `out` must be a folder, and gets a subfolder for each task. `callbacks` and `max_restarts`
+    "fsdp:cpu_offload=true". `out` must be a folder, and gets a subfolder for each task. `callbacks`
     are only for `train`.
 
     Args:
@@ -152,10 +152,6 @@ def _check_config(config: TrainManyConfig) -> None:
     if config.layer_groups and config.strategy is not None:
         raise ConfigurationError(
             "{} decides how the models train; leave out {}", Option("layer_groups"), Option("strategy")
-        )
-    if config.max_restarts:
-        raise ConfigurationError(
-            "{} applies to a single task; use {} after a failure", Option("max_restarts"), Option("resume", True)
         )
     if config.callbacks:
         raise ConfigurationError(
@@ -248,11 +244,9 @@ def _prepare_model(
     prepared = prepare_training(run, options, preflight, engines)
     launch = current_launch(run.engine)
     folder = options.out or shared_temporary_folder(launch, stack)
-    trainer = prepared.trainer
-    if not options.shapes_only:
-        # The weights are staged, since it is only known after the run which of the models have finished.
-        staging = shared_temporary_folder(launch, stack, folder)
-        trainer = replace(trainer, weights_folder=staging)
+    # The weights are staged, since it is only known after the run which of the models have finished.
+    staging = shared_temporary_folder(launch, stack, folder)
+    trainer = replace(prepared.trainer, weights_folder=staging)
     # The tasks may all have the same name. Their own subjects keep a report from ranking them like strategies.
     setup = describe_run(run, options, engines, "train").model_copy(update={"subject": name})
     callbacks = stack.enter_context(closing(RunCallbacks(run, options, preflight)))
@@ -366,6 +360,5 @@ def _finish_model(model: _Model, trained: TrainedModel) -> RunResult:
     result = result.with_timing(step_time=trained.step_time, timed_steps=steps - model.result.steps)
     result = result.replace(notes=(*result.notes, *worker.data_notes))
     result = with_worker_result(result, worker)
-    if not model.options.shapes_only:
-        result = keep_model(result, model.trainer, model.options, model.folder)
+    result = keep_model(result, model.trainer, model.options, model.folder)
     return model.callbacks.finish(save_result(result, model.options, {}))

@@ -22,7 +22,6 @@ from geartrain.common import errors
 from geartrain.common.errors import ConfigurationError, GeartrainError, RankFailed, RunError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
-from geartrain.runtime.base import Engine
 from geartrain.runtime.launch.host_discovery import LaunchTopology, configure_network_interfaces, rendezvous_processes
 from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
@@ -75,10 +74,7 @@ class LaunchedJob:
         timeout: Seconds to wait for the other processes at an exchange.
         is_broken: Whether the processes are out of step, so that this one can only exit.
         liveness: Watches the heartbeats of the other processes, if there are any.
-        is_simulated: Whether `geartrain simulate` stands in for the launcher.
     """
-
-    is_simulated = False
 
     def __init__(self, topology: LaunchTopology | None = None, store: Any = None, timeout: float | None = None) -> None:
         self.topology = topology
@@ -98,15 +94,6 @@ class LaunchedJob:
     def is_launched(self) -> bool:
         """Whether a launcher has started this process, which then is one rank of each run."""
         return self.topology is not None
-
-    @property
-    def shapes_only(self) -> bool:
-        """Whether the launch is simulated and large tensors hold no data, so that there are no weights to save."""
-        return False
-
-    def simulated_engine(self, device: str) -> Engine | None:
-        """Return the engine that replaces the real one if the launch is simulated, on "cpu" or "cuda"."""
-        return None
 
     def check_size(self, num_workers: int, num_services: int) -> None:
         """Raise `ConfigurationError` unless the launcher has started a process for each rank of a run."""
@@ -332,7 +319,7 @@ _state = _LaunchState()
 
 
 def replace_launcher(connect: Callable[[float], AbstractContextManager[LaunchedJob]]) -> None:
-    """Make `join_launch` use `connect(timeout)`. This is how a simulation takes the launcher's place."""
+    """Make `join_launch` use `connect(timeout)` instead of the launcher's environment variables."""
     _state.connect = connect
 
 

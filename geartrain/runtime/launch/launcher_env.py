@@ -111,16 +111,12 @@ def make_torchrun_env(
     address: str,
     port: int,
     run_id: str,
-    restarts: int = 0,
-    max_restarts: int = 0,
-    agent_store: bool = True,
 ) -> dict[str, str]:
     """Return the environment variables that torchrun would set for `rank`.
 
     Args:
         nodes: Node of each rank.
         address, port: Endpoint of the rendezvous store.
-        agent_store: Whether the launcher hosts that store, instead of rank 0.
     """
     distinct_nodes = list(dict.fromkeys(nodes))
     values = {
@@ -135,9 +131,9 @@ def make_torchrun_env(
         "ROLE_NAME": "default",
         "MASTER_ADDR": address,
         "MASTER_PORT": port,
-        "TORCHELASTIC_USE_AGENT_STORE": agent_store,
-        "TORCHELASTIC_RESTART_COUNT": restarts,
-        "TORCHELASTIC_MAX_RESTARTS": max_restarts,
+        "TORCHELASTIC_USE_AGENT_STORE": True,
+        "TORCHELASTIC_RESTART_COUNT": 0,
+        "TORCHELASTIC_MAX_RESTARTS": 0,
         "TORCHELASTIC_RUN_ID": run_id,
     }
     return {name: str(value) for name, value in values.items()}

@@ -1,4 +1,4 @@
-"""The local supervisor, which starts a run's ranks on this host, restarts them and reports how they ended.
+"""The local launcher, which starts a run's ranks on this node and reports how they ended.
 
 Processes come from a server that has already loaded PyTorch, so only the first run of a program pays for that. Measured
 on two slow cores, two ranks: 2.4 s for the first run, 0.2 s for each later one, against 3.2 s for every run without it;
@@ -20,12 +20,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing import forkserver, resource_tracker
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
 
 from geartrain.common.data_pickler import DataPickler
-from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.common.os_features import require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
@@ -42,19 +42,17 @@ from geartrain.runtime.launch.preemption import (
     PreemptionMonitor,
     announced_signal,
     has_received_ctrl_c,
-    is_preempted,
 )
 from geartrain.runtime.launch.rank_exits import LaunchOutcome
-from geartrain.runtime.launch.rank_output import output_descriptors
 from geartrain.runtime.launch.rank_process import (
     NOT_STARTED,
     LaunchProgram,
     RankJob,
     create_steps_file,
     read_current_steps,
+    read_exit_reports,
     run_rank,
 )
-from geartrain.runtime.launch.restart_tracker import RestartTracker
 from geartrain.runtime.launch.signals import SignalReceived, raise_on_signals, save_on_signals
 from geartrain.runtime.launch.torch_settings import TorchSettings, requested_threads
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
@@ -72,7 +70,7 @@ PRELOADED_MODULES = [
     "geartrain.training.checkpoint.serialization",
 ]
 PRELOADED_TRAINING_MODULES = ["geartrain.run.preloading"]
-"""Modules preloaded for programs that train a task. Scripts do not need them."""
+"""Modules preloaded for programs that train a task."""
 FORK_SERVER_MODULE = "geartrain.runtime.launch.fork_server"
 """Module that the fork server imports last, to freeze garbage collection and make its exit fast."""
 
@@ -84,11 +82,9 @@ def launch(
     program: LaunchProgram,
     roles: Sequence[str],
     *,
-    prefix_output: bool = False,
     timeout: float = DEFAULT_TIMEOUT,
     engine: str = "real",
     start: StartRanksFn | None = None,
-    max_restarts: int = 0,
     num_threads: int | None = None,
     settings: TorchSettings | None = None,
     preemptible: bool = False,
@@ -96,11 +92,9 @@ def launch(
     """Run `program` in one process per rank, with roles such as "worker", and return the logs once all have exited.
 
     Args:
-        prefix_output: Whether to prefix each output line with "[rank] ".
         timeout: Seconds without progress before the run is aborted.
         engine: Name of the engine.
-        start: Starts the processes elsewhere, such as in an emulated network. It never restarts them.
-        max_restarts: Limit on restarts of all ranks after a failure.
+        start: Starts the processes elsewhere, such as in an emulated network.
         num_threads: Threads of each rank. Default: `OMP_NUM_THREADS` or else 1, as under torchrun.
         settings, preemptible: See `RankJob`.
 
@@ -128,9 +122,8 @@ def launch(
             )
 
         with Watchdog(folder, outcome.roles, timeout, job.stop_signal) as watchdog:
-            attempts = RestartTracker(job, outcome, watchdog, max_restarts)
             if start is None:
-                _LocalSupervisor(job, outcome, attempts, prefix_output).run()
+                _LocalLauncher(job, outcome).run()
             else:
                 start(job, outcome)
         # An error while the workers were saving says more than the Ctrl-C that asked them to.
@@ -138,26 +131,21 @@ def launch(
             outcome.interrupted = "SIGINT"
         if outcome.interrupted and NOT_STARTED in read_current_steps(folder):
             kill_fork_server()
-        attempts.collect_exit_reports()
+        outcome.hang_diagnosis = watchdog.verdict
+        outcome.exit_reports = read_exit_reports(folder, len(roles))
+        outcome.last_step_by_rank = read_current_steps(folder)
         outcome.wall_seconds = time.monotonic() - start_time
-        try:
-            return attempts.merge_records(outcome.to_run_record())
-        except RunError as error:
-            assert isinstance(error.record, RunRecord), "the errors of `to_run_record` carry the record"
-            error.record = attempts.merge_records(error.record)
-            raise
+        return outcome.to_run_record()
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
 @dataclass
-class _LocalSupervisor:
-    """Starts and monitors all rank processes, once at the start of a run and again after each restart."""
+class _LocalLauncher:
+    """Starts and monitors all rank processes."""
 
     job: RankJob
     outcome: LaunchOutcome
-    attempts: RestartTracker
-    prefix_output: bool
 
     def run(self) -> None:
         """Run the job to its end, and record failures in the outcome."""
@@ -165,50 +153,39 @@ class _LocalSupervisor:
             with raise_on_signals(), ExitStack() as stack:
                 if self.job.preemptible:
                     stack.enter_context(save_on_signals(self.job.request_save))
-                self._run_attempt()
-                while self.outcome.failed_exit_codes and self._can_restart():
-                    self.attempts.prepare_restart(self.outcome.failed_exit_codes)
-                    self._run_attempt()
+                self._run_ranks()
         except SignalReceived as received:
             self.outcome.interrupted = str(received)
         except KeyboardInterrupt:
             self.outcome.interrupted = "SIGINT"
 
-    def _can_restart(self) -> bool:
-        return self.attempts.num_restarts < self.attempts.max_restarts and not is_preempted(self.job.folder)
-
-    def _run_attempt(self) -> None:
+    def _run_ranks(self) -> None:
         """Start all ranks and wait until they exit or the run cannot continue."""
         num_ranks = len(self.job.roles)
         sys.stdout.flush()
         start_fork_server()
         store = create_server_store()
         processes: list[ChildProcess] = []
-        with output_descriptors(num_ranks, self.prefix_output) as descriptors:
-            try:
-                for rank in range(num_ranks):
-                    output = descriptors[2 * rank : 2 * rank + 2] if self.prefix_output else []
-                    processes.append(self._start_rank(rank, store.port, output))
-                self._monitor_ranks(dict(enumerate(processes)), store)
-            except KeyboardInterrupt:
-                if not self.job.preemptible:  # a script may have a handler for Ctrl-C
-                    stop_processes(processes, signum=signal.SIGINT)
-                raise
-            finally:
-                stop_processes(processes, signum=self.job.stop_signal)
+        try:
+            for rank in range(num_ranks):
+                processes.append(self._start_rank(rank, store.port))
+            self._monitor_ranks(dict(enumerate(processes)), store)
+        except KeyboardInterrupt:
+            if not self.job.preemptible:  # the user's code may have a handler for Ctrl-C
+                stop_processes(processes, signum=signal.SIGINT)
+            raise
+        finally:
+            stop_processes(processes, signum=self.job.stop_signal)
 
-    def _start_rank(self, rank: int, port: int, output: Sequence[int]) -> ChildProcess:
+    def _start_rank(self, rank: int, port: int) -> ChildProcess:
         rank_env = make_torchrun_env(
             rank,
             (0,) * len(self.job.roles),
             address=LOOPBACK_ADDRESS,
             port=port,
             run_id=Path(self.job.folder).name,
-            restarts=self.attempts.num_restarts,
-            max_restarts=self.attempts.max_restarts,
         )
-        pipes = [Connection(os.dup(descriptor)) for descriptor in output]
-        return ChildProcess("forkserver", partial(_run_child, self.job, rank_env), *pipes)
+        return ChildProcess("forkserver", partial(_run_child, self.job, rank_env))
 
     def _monitor_ranks(self, running: dict[int, ChildProcess], store: Any) -> None:
         """Wait until all ranks have exited or one has failed."""
@@ -228,11 +205,8 @@ class _LocalSupervisor:
                     return
 
 
-def _run_child(job: RankJob, rank_env: dict[str, str], *output: Connection) -> None:
-    """Run a rank in this new process. `output` replaces its stdout and stderr, if given."""
-    for descriptor, pipe in enumerate(output, start=1):
-        with pipe:
-            os.dup2(pipe.fileno(), descriptor)
+def _run_child(job: RankJob, rank_env: dict[str, str]) -> None:
+    """Run a rank in this new process."""
     os.environ.update(rank_env)
     run_rank(job)
 

@@ -47,11 +47,6 @@ class LaunchOutcome:
     link_bytes: dict[str, float] = field(default_factory=dict)
     emulation: dict[str, Any] = field(default_factory=dict)
 
-    def reset(self) -> None:
-        """Clear the failures of the previous attempt before a restart."""
-        self.failed_exit_codes = {}
-        self.hang_diagnosis = None
-
     def to_run_record(self) -> RunRecord:
         """Return the run record, or raise the error that ended the run with the partial record attached."""
         unreported = self._unreported_ranks()

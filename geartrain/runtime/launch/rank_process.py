@@ -46,7 +46,6 @@ logger = logging.getLogger(__name__)
 
 BEFORE_FIRST_STEP = -1  # In the steps file: the rank is running but has not begun a step.
 NOT_STARTED = -2  # In the steps file: the rank's process has not started.
-TIME_ORIGIN_FILE = "clock"  # Holds rank 0's time origin on the monotonic clock.
 _STEP_NUMBER_STRUCT = struct.Struct("q")
 _PEER_LOST_GRACE_SECONDS = 1.0  # A rank waits this long after losing a peer, so that the peer's exit is seen first.
 INSIDE_RANK_ENV_VAR = "GEARTRAIN_RANK"  # Set in ranks and their children, which must ignore an enclosing launch.
@@ -152,7 +151,7 @@ def run_rank(job: RankJob) -> None:
     torch.set_num_threads(job.num_threads)
     retain_freed_heap_memory()
     for stream in (sys.stdout, sys.stderr):
-        # With PYTHONUNBUFFERED, `print` would write its newline separately, and the launcher would prefix that too.
+        # With PYTHONUNBUFFERED, `print` would write its newline separately, and the lines of ranks would mix.
         stream.reconfigure(line_buffering=True, write_through=False)  # type: ignore[union-attr]
     rank = RankProcess(job, int(os.environ["RANK"]))
     try:
@@ -178,11 +177,7 @@ class RankProcess:
         self.job = job
         self.rank = rank
         self.role = job.roles[rank]
-        clock = Path(job.folder, TIME_ORIGIN_FILE)
-        origin = float(clock.read_text()) if clock.exists() else job.time_origin
-        self.recorder = RankLogRecorder(RankLog(rank, self.role), origin)
-        if rank == 0:
-            self.recorder.on_clock = lambda origin: self.write_run_file(TIME_ORIGIN_FILE, repr(origin))
+        self.recorder = RankLogRecorder(RankLog(rank, self.role), job.time_origin)
         self._lock = threading.Lock()
         self._ended = False
         with open(Path(job.folder, "steps"), "r+b") as file:
@@ -196,17 +191,6 @@ class RankProcess:
         call_on_signals(signums, self._on_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `start_fork_server`
         self._treat_early_exit_as_failure()
-
-    @property
-    def restart_count(self) -> int:
-        """Number of restarts before this attempt."""
-        return int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
-
-    def write_run_file(self, name: str, text: str) -> None:
-        """Atomically write a file to the run folder for the parent to read."""
-        temp_path = Path(self.job.folder, f".{name}-{self.rank}")
-        temp_path.write_text(text)
-        temp_path.rename(Path(self.job.folder, name))
 
     def on_step(self, step: int) -> None:
         """Publish the current step, so that it can be read even if this process is killed."""

@@ -13,15 +13,12 @@ import torch
 from torch.distributed.rendezvous import rendezvous
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.resource_limits import check_int_range
 from geartrain.runtime.base import Engine, check_faults_supported
-from geartrain.runtime.elastic import DEFAULT_CHECKPOINT_INTERVAL, with_checkpoints
 from geartrain.runtime.launch.host_discovery import assign_devices
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.local_launcher import launch
 from geartrain.runtime.launch.loopback import patch_tcp_store
 from geartrain.runtime.launch.rank_process import RankProcess
-from geartrain.runtime.launch.resume import with_resume_from_checkpoint
 from geartrain.runtime.launch.torch_settings import TorchSettings, threads_per_rank
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.in_process import run_in_process
@@ -33,7 +30,6 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.trainer import Trainer
 
 DeviceType = Literal["cpu", "cuda"]
 
@@ -41,13 +37,11 @@ DeviceType = Literal["cpu", "cuda"]
 class RealEngine(Engine):
     """Runs ranks as processes on this host, with the caller's PyTorch settings and an equal share of its cores.
 
-    A lone rank runs in the calling process, unless it may have to be restarted.
+    A lone rank runs in the calling process, unless `isolated` is set.
 
     Args:
         device: Device type. Defaults to CUDA if every worker can have a device, and to the CPU otherwise.
         timeout: Seconds without progress on any rank before raising `DeadlockError`.
-        max_restarts: Limit on restarts of all ranks after a failure, as in torchrun. A `Trainer` resumes from its last
-            checkpoint, and other programs start over. See `RunRecord.restarts`.
         isolated: Give every rank a new process and one thread, for measurements that must not depend on the caller.
 
     Example:
@@ -61,14 +55,11 @@ class RealEngine(Engine):
         self,
         device: DeviceType | None = None,
         timeout: float = DEFAULT_TIMEOUT,
-        max_restarts: int = 0,
         isolated: bool = False,
     ) -> None:
-        check_int_range("max_restarts", max_restarts, minimum=0)
         self.isolated = isolated
         self.device = device
         self.timeout = timeout
-        self.max_restarts = max_restarts
 
     def run(
         self,
@@ -86,13 +77,7 @@ class RealEngine(Engine):
                 "the real engine needs real tensors and cannot run with meta=True; use the simulated engine for that"
             )
         check_faults_supported(cluster, self.name)
-        if self.max_restarts and isinstance(main, Trainer):
-            with with_checkpoints(main, DEFAULT_CHECKPOINT_INTERVAL) as main:
-                return self._run(main, Placement(cluster, workers, services), seed)
-        return self._run(main, Placement(cluster, workers, services), seed)
-
-    def _run(self, main: Callable[[Context], Any], placement: Placement, seed: int) -> RunRecord:
-        workers = placement.num_workers
+        placement = Placement(cluster, workers, services)
         size = placement.num_ranks
         devices = assign_devices(workers, (0,) * size, [_visible_devices()] * size)
         layout = RankLayout(
@@ -103,13 +88,12 @@ class RealEngine(Engine):
             timeout=self.timeout,
             on_local_cluster=placement.cluster.name == LOCAL_CLUSTER_NAME,
         )
-        if size == 1 and not (self.max_restarts or self.isolated):
+        if size == 1 and not self.isolated:
             return run_in_process(main, layout)
         return launch(
             FunctionProgram(main, layout),
             layout.roles,
             timeout=self.timeout,
-            max_restarts=self.max_restarts,
             # Servers mostly wait. Counting them would change the workers' rounding and speed between strategies.
             num_threads=1 if self.isolated else threads_per_rank(workers),
             settings=TorchSettings.capture(),
@@ -170,9 +154,8 @@ class FunctionProgram:
             self.layout, rank.rank, connect, rank.recorder, exit_with_error=rank.fail, on_step=rank.on_step
         ) as ctx:
             try:
-                store = connect()
-                _start_clock(rank, store)
-                result = run_main(with_resume_from_checkpoint(self.main, rank, store), ctx)
+                _start_clock(rank, connect())
+                result = run_main(self.main, ctx)
             except BaseException as error:
                 rank.fail(error)  # before the groups are destroyed, so that this rank is seen to fail first
             _exit_barrier(rank)
@@ -180,10 +163,10 @@ class FunctionProgram:
 
 
 def _start_clock(rank: RankProcess, store: Any) -> None:
-    """Give all ranks the same time origin, which a restart keeps."""
+    """Give all ranks the same time origin."""
     recorder = rank.recorder
     if rank.rank == 0:
         if recorder.engine_hooks is not None:
             recorder.engine_hooks.begin_program()
-        store.set("origin", repr(recorder.origin if rank.restart_count else time.monotonic()))
+        store.set("origin", repr(time.monotonic()))
     recorder.set_time_origin(float(store.get("origin")))

@@ -9,7 +9,6 @@ action = "slows to 0.3 for 10 s" `for` may also be a separate key
 
 [recovery]
 detect = "15 s"                  until the other ranks know that a machine is gone
-restart = "1 min"                until all ranks train again from a checkpoint
 """
 
 import math
@@ -49,7 +48,7 @@ class FaultAction:
     """The effect of an injected fault.
 
     Attributes:
-        kind: For a node, "dies" (without notice), "leaves" (after all ranks have saved their state), "joins" (absent
+        kind: For a node, "dies" (without notice), "leaves" (with notice), "joins" (absent
             until then) or "slows" (to `value` times its speed). For a link, "down", "loses" (the fraction `value` of
             its packets) or "bandwidth" (limited to `value` bytes per second).
         duration: Seconds, or infinity if permanent. A node that died or left is replaced afterwards.
@@ -163,7 +162,7 @@ class RecoveryTimes(FrozenSpec):
 
     Args:
         detect: Seconds until the other ranks notice. The default of 15 s is torchrun's: three heartbeats of 5 s.
-        restart: Further seconds until training resumes from a checkpoint, covering processes, groups, data and state.
+        restart: Seconds to start a job, covering processes, groups, data and state. `plan` adds it to the rental time.
             The default is an assumption.
     """
 

@@ -2,7 +2,7 @@
 
 import copy
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -41,16 +41,14 @@ class Placement:
 
     Args:
         cluster: Cluster to place the ranks on.
-        num_workers: Number of workers when no node is missing.
+        num_workers: Number of workers.
         services: Services to place.
-        missing: Unavailable nodes. Their workers are dropped, and the others keep their devices.
 
     Raises:
         PlacementError: If there are too few devices or nodes.
 
     Attributes:
         num_workers, num_ranks: Number of workers, and of workers and services together.
-        original_ranks: Rank that each worker would have if no node were missing.
         services: The services, whose ranks start at `num_workers`.
         num_nodes: Number of nodes in use.
         nodes: Node index of each rank; see `node`.
@@ -70,7 +68,6 @@ class Placement:
         cluster: Cluster,
         num_workers: int,
         services: Sequence[ServicePlacement] = (),
-        missing: Collection[int] = (),
     ) -> None:
         if num_workers < 1:
             raise PlacementError(f"the number of workers must be at least 1, got {num_workers}")
@@ -80,10 +77,6 @@ class Placement:
             )
         slots, in_racks = _assign_devices_by_rack(cluster, num_workers, services)
         used = max(node for node, _ in slots + in_racks) + 1
-        self.original_ranks = tuple(rank for rank, (node, _) in enumerate(slots) if node not in missing)
-        if not self.original_ranks:
-            raise PlacementError("all worker machines have failed or left, so training cannot continue")
-        slots = [slots[rank] for rank in self.original_ranks]
         self.cluster = cluster
         self.num_workers = len(slots)
         if cluster.num_nodes is not None and used >= cluster.num_nodes:
@@ -254,7 +247,6 @@ class Placement:
         part.services = ()
         part.cache = {}
         part._routes = {}
-        part.original_ranks = tuple(range(len(ranks)))
         part._slots = tuple(self._slots[rank] for rank in ranks)
         part.nodes = tuple(map(self.node, ranks))
         part.links = tuple(

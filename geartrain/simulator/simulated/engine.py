@@ -11,15 +11,14 @@ from typing import Any, ClassVar, Literal
 import torch
 import torch.distributed as dist
 
-from geartrain.common.errors import ConfigurationError, RankFailed, RunError
+from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import add_group_to_world, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
 from geartrain.runtime.base import Engine
-from geartrain.runtime.elastic import ElasticRun, ElasticSegmentResult
 from geartrain.runtime.launch.signals import save_on_signals
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
-from geartrain.simulator.cluster.fault_schedule import FaultSchedule, MembershipChange
+from geartrain.simulator.cluster.fault_schedule import FaultSchedule
 from geartrain.simulator.cluster.fault_targets import resolve_fault_targets
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
@@ -40,17 +39,12 @@ from geartrain.simulator.simulated.background_tasks import (
     SimulatedSemaphore,
 )
 from geartrain.simulator.simulated.compute_pool import ComputePool, default_num_cores
-from geartrain.simulator.simulated.control_plane import SimulatedControlPlane, get_log_buffer
+from geartrain.simulator.simulated.control_plane import SimulatedControlPlane
 from geartrain.simulator.simulated.datagrams import SimulatedDatagrams
 from geartrain.simulator.simulated.discrete_event.scheduler import current_sim_thread
 from geartrain.simulator.simulated.failure_reports import FailureExplainer
 from geartrain.simulator.simulated.host_gpus import host_gpus_hidden
-from geartrain.simulator.simulated.node_faults import (
-    abort_on_node_loss,
-    kill_ranks,
-    node_lost_error,
-    schedule_membership_changes,
-)
+from geartrain.simulator.simulated.node_faults import check_no_late_nodes, inject_node_faults
 from geartrain.simulator.simulated.process_group import BACKEND, SimulatedGroup, make_group
 from geartrain.simulator.simulated.rank_threads import (
     PerThreadGlobalState,
@@ -70,14 +64,14 @@ from geartrain.simulator.simulated.state import RankState, SimulationState
 from geartrain.simulator.simulated.store import SimulatedStore
 from geartrain.simulator.simulated.tape import MarkSpan, MarkStep, RankTape
 from geartrain.simulator.timing_only.binding import bind_timing_only
+from geartrain.training.checkpoint.files import read_checkpoint_metadata
 from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import BackgroundTask, Context, NodeSemaphore, Queue
-from geartrain.training.core.control_plane import REQUEST_LOG_NAME
 from geartrain.training.core.datagrams import DatagramEndpoint
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker
-from geartrain.training.requests import StepRequest, saves_on_preemption
+from geartrain.training.requests import saves_on_preemption
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import including_generator_of
 from geartrain.training.trace.rank_log import RunRecord, Span, StepLogEntry
@@ -126,18 +120,15 @@ class SimulatedEngine(Engine):
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
-        fault_schedule = FaultSchedule(cluster, Placement(cluster, workers, services).num_nodes, seed)
+        placement = Placement(cluster, workers, services)
         if isinstance(main, Trainer) and cluster.events and main.client_plan(workers).residents is None:
-            _check_events_name_workers(Placement(cluster, workers, services))
-        if isinstance(main, Trainer) and fault_schedule.changes_membership and not meta:
-            if main.has_changing_members:
-                return self._run_with_changing_members(main, Placement(cluster, workers, services), seed)
-
-            def run_generation(training: Trainer, placement: Placement, start_time: float) -> ElasticSegmentResult:
-                return self._run_generation(training, placement, seed, start_time)
-
-            return ElasticRun(main, cluster, workers, seed, run_generation).run()
-        return self._run(main, Placement(cluster, workers, services), seed, meta, abort_on_node_loss)
+            _check_events_name_workers(placement)
+        if meta or not cluster.events or not isinstance(main, Trainer):
+            subject = "a timing-only run" if meta else "this program"
+            return self._run(main, placement, seed, meta, partial(inject_node_faults, subject=subject))
+        if main.has_changing_members and FaultSchedule(cluster, placement.num_nodes, seed).changes_membership:
+            return self._run_with_changing_members(main, placement, seed)
+        return self._run_with_fixed_members(main, placement, seed)
 
     def record(self, trainer: Trainer, cluster: Cluster, *, workers: int) -> tuple[RunRecord, RecordedTraining | None]:
         """Train on a cluster without injected faults. Also return a recording, if it holds for other networks."""
@@ -170,7 +161,7 @@ class SimulatedEngine(Engine):
         return retimed_record(recording, replayed, simulations[0])
 
     def _run_with_changing_members(self, main: Trainer, placement: Placement, seed: int) -> RunRecord:
-        """Train while nodes come and go, without a restart; see `Roster`."""
+        """Train while nodes leave and join; see `Roster`."""
         followed = []
 
         def follow_events(simulation: SimulationState) -> None:
@@ -181,25 +172,18 @@ class SimulatedEngine(Engine):
         record = self._run(main, placement, seed, False, follow_events)
         return replace(record, lost=followed[0].lost_workers())
 
-    def _run_generation(
-        self, main: Trainer, placement: Placement, seed: int, start_time: float
-    ) -> ElasticSegmentResult:
-        """Train until completion or until a node leaves or joins."""
-        lost: list[MembershipChange] = []
-
-        def schedule_faults(simulation: SimulationState) -> None:
-            simulation.elastic = True
-            schedule_membership_changes(
-                simulation, start_time, partial(_handle_membership_change, simulation, main, lost)
-            )
-
-        try:
-            return ElasticSegmentResult(self._run(main, placement, seed, False, schedule_faults))
-        except RunError as error:
-            if not lost:
-                raise
-            assert isinstance(error.record, RunRecord), "the errors of a simulated run carry its record"
-            return ElasticSegmentResult(error.record, lost[0])
+    def _run_with_fixed_members(self, main: Trainer, placement: Placement, seed: int) -> RunRecord:
+        """Train with a strategy that cannot add workers, and may or may not survive the loss of one."""
+        start_time = 0.0
+        if main.checkpoints is not None and main.checkpoints.resume is not None:
+            start_time = read_checkpoint_metadata(main.checkpoints.resume).time
+        subject = str(main.strategy)
+        if main.task.sync_batch_norm:
+            subject += " with sync_batch_norm"
+        check_no_late_nodes(placement, seed, subject)
+        survives = main.strategy.on_lost_worker == "survives"
+        inject = partial(inject_node_faults, subject=subject, survives=survives, start_time=start_time)
+        return self._run(main, placement, seed, False, inject)
 
     def _run(
         self,
@@ -266,39 +250,6 @@ def _check_events_name_workers(placement: Placement) -> None:
                 f"{placement.num_nodes} nodes, whose workers run a new client in each round.\n"
                 "  to give each client its own node, use one worker per client, and draw them with participation"
             )
-
-
-def _handle_membership_change(
-    simulation: SimulationState, main: Trainer, lost: list[MembershipChange], change: MembershipChange
-) -> None:
-    """Handle a node that fails, leaves or joins during training. Ranks already lost stay lost."""
-    placement = simulation.placement
-    ranks = [
-        rank
-        for rank in range(placement.num_ranks)
-        if placement.node(rank) == change.node and rank not in simulation.lost_ranks
-    ]
-    if change.kind == "dies" and _can_survive_loss(simulation, main, ranks):
-        kill_ranks(simulation, change, ranks, placement.cluster.recovery.detect / placement.cluster.event_time_scale)
-    elif change.kind == "dies" and ranks:
-        lost.append(change)
-        simulation.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
-    elif bool(ranks) == (change.kind == "leaves") and (ranks or main.strategy.on_resize != "refused"):
-        # As in a real run, workers join between two periods, when all have the same model.
-        waits_for_period = change.kind == "joins" and main.on_lost_worker == "survives"
-        period = main.strategy.steps_per_period if waits_for_period else 1
-        get_log_buffer(simulation, REQUEST_LOG_NAME).add(simulation.scheduler, StepRequest("resize", period=period))
-
-
-def _can_survive_loss(simulation: SimulationState, main: Trainer, ranks: Sequence[int]) -> bool:
-    """Return whether training survives losing `ranks`, which must be workers and not the last ones."""
-    workers = simulation.placement.num_workers
-    return (
-        main.on_lost_worker == "survives"
-        and bool(ranks)
-        and max(ranks) < workers
-        and len(simulation.lost_ranks) + len(ranks) < workers
-    )
 
 
 def _init_default_group(simulation: SimulationState, store: SimulatedStore, rank: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from geartrain.common.errors import (
     CollectiveMismatch,
@@ -11,7 +11,6 @@ from geartrain.common.errors import (
     GeartrainError,
     RankFailed,
     RunError,
-    ScriptError,
     safe_str,
 )
 from geartrain.common.units import format_size, format_time
@@ -27,53 +26,15 @@ from geartrain.simulator.simulated.discrete_event.scheduler import SimThread
 from geartrain.simulator.simulated.state import SimulationState, format_ranks
 
 _MAX_LISTED_PLACES = 32
-_UNEVEN_STEPS_ADVICE = (
-    "\n  change:  give all ranks the same calls and as many batches; to skip a batch or to stop early, all-reduce the "
-    "condition first"
-)
 _UNEVEN_GATHER_ADVICE = (
     "\n  change:  pad to one shape first (Accelerate: pad_across_processes), or use all_gather_object"
 )
 
 
-class RankProcessError(Exception):
-    """Picklable summary of an exception in a rank process, since the original may not be picklable.
-
-    Args:
-        type_name: Name of the exception type.
-        message: The exception message.
-        stack: Traceback frames in the user's program.
-        notes: The lines of `add_note`.
-    """
-
-    def __init__(
-        self, type_name: str, message: str, stack: Sequence[SourceLocation], notes: Sequence[str] = ()
-    ) -> None:
-        super().__init__(type_name, message, stack, notes)
-        self.type_name = type_name
-        self.message = message
-        self.stack = stack
-        self.notes = notes
-
-    @classmethod
-    def from_exception(cls, error: BaseException) -> RankProcessError:
-        """Summarize `error` by its type name, message and user stack."""
-        return cls(type(error).__name__, safe_str(error), tuple(user_traceback(error)), getattr(error, "__notes__", ()))
-
-    def __str__(self) -> str:
-        return f"{self.type_name}: {self.message}"
-
-
 class FailureExplainer:
-    """Builds the exception that explains why a simulated run failed.
+    """Builds the exception that explains why a simulated run failed."""
 
-    Args:
-        suggest_fix: Returns advice for an exception that a rank raised, or "" if it has none.
-    """
-
-    def __init__(self, suggest_fix: Callable[[BaseException], str] = lambda error: "") -> None:
-        self.simulation: SimulationState
-        self._suggest_fix = suggest_fix
+    simulation: SimulationState
 
     def __call__(self, error: BaseException | None, thread: SimThread | None) -> BaseException:
         if thread is None:
@@ -86,7 +47,6 @@ class FailureExplainer:
             text = f"{error}\n{self._format_thread_states(thread, error)}"
             cause = self._likely_mismatch_cause(thread)
             text += f"\n  likely:  {cause}" if cause else ""
-            text += self.simulation.describe_warnings()
             return CollectiveMismatch(text, rank=thread.rank, step=_current_step(thread))
         if isinstance(error, GeartrainError):
             if isinstance(error, RunError) and error.rank is None:
@@ -94,11 +54,8 @@ class FailureExplainer:
                 error.step = _current_step(thread)
             return error
         text = self._format_exception(error, thread)
-        suggestion = self._suggest_fix(error)
-        if suggestion:
-            return ScriptError(f"{text}\n{suggestion}")
         failed = RankFailed(text, rank=thread.rank, step=_current_step(thread))
-        failed.__cause__ = error  # with its traceback, where it was raised in this process
+        failed.__cause__ = error
         return failed
 
     # --- timeouts ---
@@ -130,20 +87,15 @@ class FailureExplainer:
         if awaited:
             pronoun = _pluralize(awaited, "it", "them")
             cause = f"{format_ranks(awaited)} left out that call, which all ranks must make"
-            waiting = [thread for thread in self._blocked_threads() if isinstance(_awaited(thread), PendingCollective)]
-            if any(thread.state.rank.reduces_gradients for thread in waiting):
-                cause = f"{format_ranks(awaited)} ran fewer backward passes{_UNEVEN_STEPS_ADVICE}"
             return RankFailed(
                 f"{format_ranks(awaited)} ended while others wait for {pronoun} "
                 f"(t = {format_time(self.simulation.scheduler.now)})\n"
-                f"{self._format_thread_states()}\n  likely:  {cause}"
-                f"{self.simulation.describe_warnings()}",
+                f"{self._format_thread_states()}\n  likely:  {cause}",
                 rank=awaited[0],
             )
         return DeadlockError(
             f"no rank can continue at t = {format_time(self.simulation.scheduler.now)}\n"
             f"{self._format_thread_states()}\n  likely:  {self._likely_deadlock_cause()}"
-            f"{self.simulation.describe_warnings()}"
         )
 
     def _blocked_threads(self) -> list[SimThread]:
@@ -174,9 +126,9 @@ class FailureExplainer:
         ended = set(self._exited_ranks())
         for thread in self.simulation.scheduler.threads:
             if thread is raised and error is not None:
-                text = f"made the other call\n{_format_stack(_error_stack(error, thread), 3)}"
+                text = f"made the other call\n{_format_stack(user_traceback(error), 3)}"
             elif thread is running:
-                text = f"is running\n{_format_thread_stack(thread, now=True)}"
+                text = f"is running\n{_format_thread_stack(thread)}"
             elif thread.daemon and ended.isdisjoint(_awaited_ranks(thread)):
                 continue
             elif thread.ended.done:
@@ -201,13 +153,6 @@ class FailureExplainer:
         """The likely cause of a deadlock."""
         waiting = self._blocked_threads()
         awaited = [_awaited(thread) for thread in waiting]
-        pending_group = next((item for item in awaited if isinstance(item, SimulatedGroupState)), None)
-        if pending_group is not None:
-            return (
-                f"{format_ranks(pending_group.missing_ranks())} did not call "
-                f"new_group for {format_ranks(pending_group.ranks)}, or made other "
-                "groups before: all ranks must call it for all groups, in the same order"
-            )
         collectives = [item for item in awaited if isinstance(item, PendingCollective) and item.missing_ranks()]
         if collectives:
             first = min(collectives, key=lambda m: m.sequence)
@@ -243,10 +188,6 @@ class FailureExplainer:
         this_rank = f"rank {thread.rank}"
         others = format_ranks(collective.entered_ranks())
         expected = collective.ops[0]
-        peer = next(other for other in self.simulation.scheduler.threads if other.rank in collective.entered_ranks())
-        if thread.state.rank.reduces_gradients != peer.state.rank.reduces_gradients:
-            ranks, op = (others, expected) if thread.state.rank.reduces_gradients else (this_rank, actual)
-            return f"{ranks} ran fewer backward passes, or called this {op.kind} alone{_UNEVEN_STEPS_ADVICE}"
         if actual.kind == expected.kind:
             mismatch = describe_mismatch(collective.mismatched_signature, collective.signature)
             if mismatch:
@@ -264,18 +205,12 @@ class FailureExplainer:
 
     def _format_exception(self, error: BaseException, thread: SimThread) -> str:
         task_label = f", background task {thread.name}," if thread.name else ""
-        raised = error if isinstance(error, RankProcessError) else RankProcessError.from_exception(error)
-        heading = f"rank {thread.rank}{task_label} raised {raised}"
-        return "\n".join([heading, _format_stack(raised.stack, 3), *raised.notes])
+        heading = f"rank {thread.rank}{task_label} raised {type(error).__name__}: {safe_str(error)}"
+        notes = getattr(error, "__notes__", ())
+        return "\n".join([heading, _format_stack(user_traceback(error), 3), *notes])
 
 
-def _error_stack(error: BaseException, thread: SimThread) -> Sequence[SourceLocation]:
-    return user_traceback(error) if thread.get_stack is None else thread.get_stack(False)
-
-
-def _format_thread_stack(thread: SimThread, limit: int = 3, *, now: bool = False) -> str:
-    if thread.get_stack is not None:
-        return _format_stack(thread.get_stack(now), limit)
+def _format_thread_stack(thread: SimThread, limit: int = 3) -> str:
     return _format_stack(user_stack(sys._current_frames().get(thread.os_thread.ident or 0)), limit)
 
 
@@ -289,14 +224,14 @@ def _current_step(thread: SimThread) -> int | None:
 
 
 def _awaited(thread: SimThread) -> object:
-    """Return the collective, the message or the new process group that a thread waits for, if any."""
+    """Return the collective or the message that a thread waits for, if any."""
     return thread.waits_for.operation if thread.waits_for else None
 
 
 def _awaited_ranks(thread: SimThread) -> list[int]:
     """Return the global ranks that a blocked thread is waiting for."""
     awaited = _awaited(thread)
-    if isinstance(awaited, SimulatedGroupState | PendingCollective):
+    if isinstance(awaited, PendingCollective):
         return awaited.missing_ranks()
     if isinstance(awaited, PendingMessage) and awaited.peer is not None and not awaited.matched:
         return [awaited.group_state.ranks[awaited.peer]]

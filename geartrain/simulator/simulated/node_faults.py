@@ -2,59 +2,131 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
-from geartrain.common.errors import RankFailed
+from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.units import format_time
-from geartrain.simulator.cluster.fault_schedule import MembershipChange
+from geartrain.simulator.cluster.fault_schedule import FaultSchedule, MembershipChange
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.simulated.comm_matching import SimulatedGroupState
 from geartrain.simulator.simulated.meetings import SimulatedMeeting
 from geartrain.simulator.simulated.state import SimulationState
 from geartrain.training.core.control_plane import WorkerLost
 from geartrain.training.trace.rank_log import RankLog
 
+_ADVICE = "train a task with an elastic strategy, such as ddp or local_sgd, or remove the event from the cluster"
 
-def schedule_membership_changes(
-    simulation: SimulationState, since: float, on_change: Callable[[MembershipChange], None]
+
+def check_no_late_nodes(placement: Placement, seed: int, subject: str) -> None:
+    """Raise `ConfigurationError` if one of the run's nodes joins after the start. `subject` names what is running."""
+    schedule = FaultSchedule(placement.cluster, placement.num_nodes, seed)
+    late_nodes = schedule.nodes_absent_at_start() & set(placement.nodes)
+    if late_nodes:
+        name = placement.cluster.node_name(min(late_nodes))
+        raise ConfigurationError(
+            f"{name} joins after the start (an injected event), but {subject} cannot add workers.\n  {_ADVICE}"
+        )
+
+
+def inject_node_faults(
+    simulation: SimulationState, subject: str, survives: bool = False, start_time: float = 0.0
 ) -> None:
-    """Call `on_change` at the virtual time of each node failure, departure or join after `since`."""
-    upcoming = simulation.fault_schedule.membership_changes()
+    """Schedule the node faults of a run that cannot add workers. Elastic runs use `SimulatedAvailability` instead.
 
-    def schedule_next() -> None:
-        change = next((candidate for candidate in upcoming if candidate.time > since), None)
+    A node that fails or leaves ends the run with `RankFailed`, unless the run survives that. A node that joins
+    late takes part from the start, and one that comes back stays unused. The run's notes report both.
+
+    Args:
+        subject: What is running, for messages.
+        survives: Whether the other workers continue when one is lost.
+        start_time: Seconds on the clock at which the run starts or resumes.
+    """
+    schedule = simulation.fault_schedule
+    if not schedule.changes_membership:
+        return
+    late_nodes = schedule.nodes_absent_at_start() & set(simulation.placement.nodes)
+    for node in sorted(late_nodes):
+        name = simulation.placement.cluster.node_name(node)
+        simulation.notes.append(f"{name} took part from the start, because {subject} cannot add workers")
+    simulation.elastic = survives
+    changes = _changes_since(schedule.membership_changes(), start_time)
+    _NodeFaultInjector(simulation, changes, subject, survives, start_time).schedule_next()
+
+
+def _changes_since(changes: Iterator[MembershipChange], start_time: float) -> Iterator[MembershipChange]:
+    """Yield the changes, without the outages that have ended before `start_time`."""
+    outages: dict[int, MembershipChange] = {}
+    change = next(changes, None)
+    while change is not None and change.time < start_time:
+        if change.kind == "joins":
+            outages.pop(change.node, None)
+        else:
+            outages[change.node] = change
+        change = next(changes, None)
+    yield from outages.values()
+    if change is not None:
+        yield change
+        yield from changes
+
+
+@dataclass
+class _NodeFaultInjector:
+    """Schedules one change at a time, because a recurring fault has infinitely many."""
+
+    simulation: SimulationState
+    changes: Iterator[MembershipChange]
+    subject: str
+    survives: bool
+    start_time: float
+
+    def schedule_next(self) -> None:
+        change = next(self.changes, None)
         if change is not None:
-            simulation.scheduler.schedule_background_timer(change.time, lambda: apply_change(change))
+            time = max(change.time, self.start_time)
+            self.simulation.scheduler.schedule_background_timer(time, lambda: self._apply(change))
 
-    def apply_change(change: MembershipChange) -> None:
-        schedule_next()
-        on_change(change)
+    def _apply(self, change: MembershipChange) -> None:
+        self.schedule_next()
+        simulation = self.simulation
+        cluster = simulation.placement.cluster
+        name = cluster.node_name(change.node)
+        ranks = [rank for rank, node in enumerate(simulation.placement.nodes) if node == change.node]
+        if not ranks:
+            return
+        if change.kind == "joins":
+            note = f"{name} came back but was not used again, because {self.subject} cannot add workers"
+            if ranks[0] in simulation.lost_ranks and note not in simulation.notes:
+                simulation.notes.append(note)
+            return
+        if ranks[0] in simulation.lost_ranks:
+            return
 
-    schedule_next()
+        reason = self._reason_to_stop(ranks)
+        if reason is not None:
+            message = (
+                f"{name} (rank {ranks[0]}) {change.kind} at t = {format_time(change.time)}. "
+                f"This injected fault ended the run, because {reason}.\n  {_ADVICE}"
+            )
+            simulation.scheduler.stop(RankFailed(message, rank=ranks[0]))
+        elif change.kind == "leaves" or change.time < self.start_time:
+            _kill_ranks(simulation, change, ranks, detection_delay=0.0)
+        else:
+            _kill_ranks(simulation, change, ranks, cluster.recovery.detect / cluster.event_time_scale)
+
+    def _reason_to_stop(self, ranks: Sequence[int]) -> str | None:
+        """Return why the run cannot continue without `ranks`, or None if it can."""
+        placement = self.simulation.placement
+        if not self.survives:
+            return f"{self.subject} is not fault-tolerant"
+        if max(ranks) >= placement.num_workers:
+            return f"{self.subject} cannot continue without its {placement.role(max(ranks))}"
+        if len(self.simulation.lost_ranks) + len(ranks) == placement.num_workers:
+            return "no worker is left"
+        return None
 
 
-def abort_on_node_loss(simulation: SimulationState) -> None:
-    """Abort the run when one of its nodes is lost. For runs that cannot resume from a checkpoint."""
-    placement = simulation.placement
-
-    def on_change(change: MembershipChange) -> None:
-        ranks = [rank for rank in range(placement.num_ranks) if placement.node(rank) == change.node]
-        if ranks and change.kind != "joins":
-            simulation.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
-
-    schedule_membership_changes(simulation, 0.0, on_change)
-
-
-def node_lost_error(name: str, change: MembershipChange, rank: int) -> RankFailed:
-    """Return the error for a run that was aborted by an injected node loss."""
-    return RankFailed(
-        f"{name}, the machine of rank {rank}, {change.kind} at t = {format_time(change.time)}, as set in the cluster's "
-        "events, and this program cannot continue without it.\n"
-        "  train a task with `geartrain compare`, which resumes from checkpoints, or leave the event out",
-        rank=rank,
-    )
-
-
-def kill_ranks(
+def _kill_ranks(
     simulation: SimulationState, change: MembershipChange, ranks: Sequence[int], detection_delay: float
 ) -> None:
     """Kill the ranks of a failed node. The others continue and notice after `detection_delay` seconds."""

@@ -134,8 +134,8 @@ class SimulationState:
         self.first_communication_time = inf  # when any rank first posted a collective, send or receive
         self.tapes: list[RankTape] | None = None  # by rank, if the run is recorded
         self.fault_schedule: FaultSchedule  # set once the seed is known
-        self.elastic = False  # whether workers may leave and join during the run
-        self.availability: Availability | None = None  # if they do so without a restart
+        self.elastic = False  # whether the run continues after a worker is killed
+        self.availability: Availability | None = None  # set if workers may leave and join
         self.preemption = SimulatedPreemption()
         self.lost_ranks: dict[int, str] = {}  # failed rank -> cause, if the other ranks continue
         self.loss_detected_at = 0.0  # when the other ranks detect the latest failure

@@ -77,7 +77,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             get it too; with "top_k", as in Deep Gradient Compression; none: if there is momentum and error feedback,
             and no delay.
         delay: 0, or 1: exchange the gradients during the whole next step, and apply them at its end. That halves the
-            highest stable learning rate, and takes two more copies of the gradients. A lost worker means a restart.
+            highest stable learning rate, and takes two more copies of the gradients. A lost worker ends the run.
 
     Costs, per worker and step, for M bytes of gradients on W workers: the ring sends 2 M (W - 1)/W bytes in 2 (W - 1)
     messages per bucket, with uneven chunks counted exactly. See `geartrain.comm.collectives` for the other

@@ -181,9 +181,7 @@ class CheckpointManager:
         )
         self._start_time = self.checkpoint_time if config.resume_time is None else config.resume_time
         self._log_segmenter = LogSegmenter(self._resume_count, self._start_time)
-        self._saving_enabled = (
-            config.is_periodic or config.on_preemption or config.on_request or ctx.control_plane.elastic
-        )
+        self._saving_enabled = config.is_periodic or config.on_preemption or config.on_request
         self._folder_lock = ExitStack()
         if disks.is_leader(ctx.rank) and self._saving_enabled:
             check_no_symlinks(config.folder)

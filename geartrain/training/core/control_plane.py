@@ -194,8 +194,8 @@ class ControlPlane(ABC):
     Attributes:
         has_virtual_clock: Whether the clock runs in virtual time.
         shares_memory: Whether the ranks are threads of one process.
-        elastic: Whether workers may join or leave during the run. If so, the engine also posts to the control logs.
-        availability: Set if nodes come and go without a restart; see `Roster`.
+        elastic: Whether the run continues after a worker is killed. If so, the engine also posts to the control logs.
+        availability: Set if nodes may leave and join during the run; see `Roster`.
     """
 
     has_virtual_clock: bool

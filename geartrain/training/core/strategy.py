@@ -135,9 +135,9 @@ class Strategy(ABC):
         task_kind: The specialized tasks, such as graphs, that the strategy is limited to. None for general strategies.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
-        on_lost_worker: Behavior when a worker's process or node fails. "restarts": all restart from the last
-            checkpoint. "survives": the same, except that simulated workers continue. "ends": the run ends, because
-            its state cannot be saved.
+        on_lost_worker: Behavior when a worker's process or node fails. "restarts": the run ends, and a launcher can
+            restart it from a checkpoint. "survives": the same, except that simulated workers continue. "ends": the run
+            cannot be resumed, because its state cannot be saved.
         participation: The fraction of the clients that are drawn for each period. Needs `can_skip_steps`.
         local_epochs: Passes over its data after which a client sits out the rest of a period, or None. Likewise.
         num_microbatches: Forward passes per step on each worker. None if `resolve_options` has yet to choose.

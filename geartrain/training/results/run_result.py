@@ -25,7 +25,6 @@ from geartrain.training.results.groups import FieldGroup, Memory, Nodes, Quality
 from geartrain.training.results.schemas import (
     Count,
     NonNegative,
-    RestartSchema,
 )
 from geartrain.training.trace.run_files import RUN_FILE, checksummed_json, to_jsonable
 
@@ -178,7 +177,6 @@ class RunResult(FieldGroup):
         chosen: The strategy that `auto` chose, whose `effect` and period the result then has.
         choice: That strategy's predicted step time and the reasons for it, by label.
         baseline: The same step on one worker. Only in a comparison.
-        restarts: The restarts after workers left or joined.
         versions: Versions of geartrain, Python and the libraries.
         files: The SHA-256 checksum of each log file next to run.json.
         out: The run's folder, or None if it has no files.
@@ -205,8 +203,6 @@ class RunResult(FieldGroup):
     exact_as: str | None = None
     chosen: str | None = None
     choice: dict[str, str] = Field(default_factory=dict)
-
-    restarts: list[RestartSchema] = Field(default_factory=list)
 
     versions: dict[str, str] = Field(default_factory=dict)
     files: dict[Literal["steps.jsonl", "trace.json.gz"], str] = Field(default_factory=dict)
@@ -301,7 +297,7 @@ class RunResult(FieldGroup):
             return False
         if self.error is None or self.interrupted:
             return True
-        return self.steps > 0 and not self.has_faults
+        return self.steps > 0 and not self.setup.injects_faults
 
     @property
     def is_exact(self) -> bool:
@@ -338,16 +334,6 @@ class RunResult(FieldGroup):
         if self.baseline is None or not self.throughput or not self.setup.workers or not self.setup.batch:
             return None
         return self.throughput * self.baseline.step_time / (self.setup.workers * self.setup.baseline_samples)
-
-    @property
-    def has_faults(self) -> bool:
-        """Whether the cluster injects faults, or the run had to restart."""
-        return self.setup.injects_faults or bool(self.restarts)
-
-    @property
-    def lost_work(self) -> float:
-        """Seconds of training that were repeated after restarts."""
-        return sum(restart["lost_work"] for restart in self.restarts)
 
     # --- the model ---
 
@@ -430,11 +416,9 @@ class RunResult(FieldGroup):
             "steps_to_target": self.quality.steps_to_target,
             "analytical_step_time": self.timing.analytical_step_time,
             "efficiency": self.efficiency,
-            "training_time": self.timing.training_time if self.has_faults else None,
+            "training_time": self.timing.training_time if self.setup.injects_faults else None,
             "training_time_without_events": self.timing.training_time_without_events,
             "time_to_target_without_events": self.timing.time_to_target_without_events,
-            "lost_work": self.lost_work if self.has_faults else None,
-            "restarts": len(self.restarts) if self.has_faults else None,
             **{f"strategy/{name}": value for name, value in self.quality.last_strategy_metrics.items()},
             "out": to_jsonable(self.out),
             "error": self.error,

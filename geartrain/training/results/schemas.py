@@ -57,17 +57,6 @@ class FaultSchema(OpenSchema):
     ranks: list[Count]
 
 
-class RestartSchema(OpenSchema):
-    """A saved `Restart`."""
-
-    time: Timestamp
-    resumed: Timestamp
-    step: int
-    lost_work: NonNegative
-    workers: Count
-    why: str
-
-
 class StepSchema(OpenSchema, total=False):
     """Schema of one line of steps.jsonl: the times and loss of one training step on one rank."""
 

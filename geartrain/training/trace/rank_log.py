@@ -9,8 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from geartrain.common.units import format_time
-
 if TYPE_CHECKING:
     from geartrain.simulator.cluster.fault_schedule import FaultEvent
 
@@ -115,32 +113,6 @@ class RankLog:
     activity: Any = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Restart:
-    """A restart of training after workers left or joined.
-
-    Attributes:
-        time: Time at which training was interrupted.
-        resumed: Time at which it resumed.
-        step: First step after resuming.
-        lost_work: Seconds of training before `time` that had to be repeated.
-        workers: Number of workers after the restart.
-        why: Cause, e.g. "node-3 died".
-    """
-
-    time: float
-    resumed: float
-    step: int
-    lost_work: float
-    workers: int
-    why: str
-
-    def __str__(self) -> str:
-        """Describe the restart in one sentence."""
-        resumed = f"{self.workers} workers continued {format_time(self.resumed - self.time)} later"
-        return f"{self.why}; {resumed}, {format_time(self.lost_work)} of work was lost"
-
-
 @dataclass(kw_only=True)
 class RunRecord:
     """The logs and results that an engine returns for a run.
@@ -156,10 +128,8 @@ class RunRecord:
         emulation: Setup of an emulated run: link bandwidths, requested and measured delays, compute replaced by sleeps,
             and caveats.
         lost: Cause of death of each worker that the run continued without. Its log is truncated or empty.
-        missed: For each worker, half-open ranges of the steps taken without it.
         incidents: Injected faults that occurred.
-        restarts: Restarts in order.
-        notes: Caveats about the run, e.g. the use of fake CUDA devices.
+        notes: Caveats about the run.
     """
 
     engine: str
@@ -171,7 +141,5 @@ class RunRecord:
     link_bytes: dict[str, float] = field(default_factory=dict)
     emulation: dict[str, Any] = field(default_factory=dict)
     lost: dict[int, str] = field(default_factory=dict)
-    missed: dict[int, list[tuple[int, float]]] = field(default_factory=dict)
     incidents: list[FaultEvent] = field(default_factory=list)
-    restarts: list[Restart] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

@@ -91,9 +91,8 @@ def mean_step_samples(record: RunRecord, breakdown: RunBreakdown, warm_up: int, 
     counted = frozenset(_steps_after_warmup(breakdown.finished_steps(), warm_up, period))
     total = 0.0
     for log in record.logs:
-        by_step = {entry.step: entry for entry in log.steps}  # after a restart, the later entry counts
         if log.role == "worker":
-            total += sum(entry.values.get("samples", 0) for step, entry in by_step.items() if step in counted)
+            total += sum(entry.values.get("samples", 0) for entry in log.steps if entry.step in counted)
     return total / max(len(counted), 1)
 
 

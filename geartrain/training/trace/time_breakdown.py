@@ -41,7 +41,6 @@ from geartrain.training.trace.intervals import (
     subtract_intervals,
 )
 from geartrain.training.trace.rank_log import CommOp, OpKey, RankLog, RunRecord
-from geartrain.training.trace.restarts import LOST_WORK, NODE_ABSENT, RESTART
 
 _PostTimesByOp = dict[OpKey, list[tuple[float, int]]]
 _ReadyTimeByOp = dict[OpKey, tuple[float, int | None]]
@@ -54,9 +53,6 @@ _COMPRESSION_SPAN_NAMES = frozenset({"compress", "decompress"})
 
 SLEEP_STALL_REASON = "sleep"
 """The reason logged for a deliberate sleep."""
-
-_NON_COMM_STALL_REASONS = frozenset({SLEEP_STALL_REASON, LOST_WORK, RESTART, NODE_ABSENT})
-"""Stall reasons that are never attributed to background communication."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +121,7 @@ class RankBreakdown:
     Attributes:
         stalls: Stalls of the main thread, in order.
         op_ready_times: Time at which all relevant ranks had entered each operation; infinite if never.
-        missed_steps: Half-open ranges of the steps taken without this rank.
+        lost_at_step: The first step that the run took without this rank, or None if it was not lost.
     """
 
     rank: int
@@ -134,11 +130,11 @@ class RankBreakdown:
     steps: tuple[StepBreakdown, ...]
     stalls: tuple[Stall, ...]
     op_ready_times: dict[OpKey, float]
-    missed_steps: tuple[tuple[int, float], ...] = ()
+    lost_at_step: int | None = None
 
     def is_member_at_step(self, step: int) -> bool:
         """Return whether this rank was a member of the run during `step`."""
-        return not any(first <= step < end for first, end in self.missed_steps)
+        return self.lost_at_step is None or step < self.lost_at_step
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,15 +180,11 @@ def compute_run_time_breakdown(record: RunRecord) -> RunBreakdown:
     ranks = []
     for log, ready_times in zip(record.logs, ready, strict=True):
         rank = _rank_time_breakdown(log, ready_times, in_flight.get(log.rank, []))
-        ranks.append(replace(rank, missed_steps=_steps_missed_by_worker(record, rank)))
+        if log.rank in record.lost:
+            last_step = max((step.step for step in rank.steps), default=-1)
+            rank = replace(rank, lost_at_step=last_step + 1)
+        ranks.append(rank)
     return RunBreakdown(tuple(ranks))
-
-
-def _steps_missed_by_worker(record: RunRecord, rank: RankBreakdown) -> tuple[tuple[int, float], ...]:
-    """Return the ranges of steps that ran without this worker: as recorded, or else all steps after it died."""
-    if rank.rank in record.missed or rank.rank not in record.lost:
-        return tuple(record.missed.get(rank.rank, ()))
-    return ((max((step.step for step in rank.steps), default=-1) + 1, float("inf")),)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -311,7 +303,7 @@ def _reclassify_waits_during_sends(rank: int, parts: Sequence[Stall], in_flight:
     """Reclassify waits as communication where the rank's own sends were still in flight."""
     result: list[Stall] = []
     for part in parts:
-        if part.kind == "communication" or part.reason in _NON_COMM_STALL_REASONS:
+        if part.kind == "communication" or part.reason == SLEEP_STALL_REASON:
             result.append(part)
             continue
         first = bisect_right(in_flight, part.begin, key=itemgetter(1))
@@ -345,7 +337,7 @@ def _classify_stalls(log: RankLog, ready: _ReadyTimeByOp, end: float) -> list[St
         op = None if blocked.key is None else ops.get(blocked.key)
         if op is not None:
             parts.extend(_split_stall_into_wait_and_comm(log.rank, op, begin, stop, *ready[op.key]))
-        elif blocked.reason in _NON_COMM_STALL_REASONS:
+        elif blocked.reason == SLEEP_STALL_REASON:
             parts.append(Stall(begin, stop, "wait", blocked.reason))
         else:
             reason = blocked.reason or "something else"

@@ -10,7 +10,7 @@ MAX_TRACE_ENTRIES = 100_000
 """Number of operations, waits, spans and steps of one rank after which its trace ends."""
 
 TRACE_END_SPAN = "end of the trace"
-"""Name of the empty span that marks that moment. As a span, it survives checkpoints and the merging of restarts."""
+"""Name of the empty span that marks that moment. As a span, it survives checkpoints."""
 
 
 def traced_part(record: RunRecord) -> RunRecord:

@@ -128,7 +128,7 @@ class Chooser:
         # The estimate means nothing without a trace, and knows neither the loading of data nor a launcher's links.
         # It is trusted only to spare the start of more processes, which a real launch does not need.
         launch = current_launch()
-        if self.workload is None or (launch.is_launched and not launch.is_simulated):
+        if self.workload is None or launch.is_launched:
             step_time = math.inf
         if _is_too_short(self.options.steps, step_time, _is_on_one_machine(self.run)):
             return "the run is too short for measuring to pay"

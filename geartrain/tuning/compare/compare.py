@@ -100,7 +100,6 @@ def compare(
     executor: Executor | None = None,
     device: str | None = None,
     timeout: str | None = None,
-    max_restarts: int = 0,
     log_to: str | Sequence[str] | None = None,
     log_every: int = TrainingOptions.log_every,
     progress: ProgressOption = None,
@@ -147,7 +146,6 @@ def compare(
         device: Where to compute. Simulated runs take "cpu", which is their default, "cuda" or "mps"; a GPU runs one
             at a time. For real runs, see `train`.
         timeout: Abort a run that makes no progress for this long. Default: "10 min".
-        max_restarts: Number of times a real run may restart from its last checkpoint after a rank fails.
         log_to, log_every: Send the live curves of every run to trackers; see `geartrain.train`.
         progress: True shows progress on stderr; by default it is shown if stderr is a terminal. A function is called
             whenever a run starts or ends, with an object that has `done`, `total` and `text`.
@@ -203,7 +201,6 @@ def compare(
                 resume=resume,
                 overwrite=overwrite,
                 timeout=timeout,
-                max_restarts=max_restarts,
                 device=device,
                 log_to=log_to,
                 log_every=log_every,

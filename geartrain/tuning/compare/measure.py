@@ -119,7 +119,9 @@ def _measure(
     if result.chosen is not None:
         result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
         if not options.has_target:
-            result = result.with_setup(warmup_steps=result.setup.warmup_steps + CostModel.of(trainer.strategy).warmup_steps)
+            result = result.with_setup(
+                warmup_steps=result.setup.warmup_steps + CostModel.of(trainer.strategy).warmup_steps
+            )
     if run.task is not None:  # lost overlap, for example, changes a ranking but no model
         result = result.with_warnings(run.strategy.warnings_for_task(run.task))
     if _is_exact_special_case(trainer, run.workers):
@@ -146,8 +148,6 @@ def _measure(
     # A comparison resumes only with the same cluster and engine, so the earlier steps count for its times.
     record, log_problems = merge_earlier_logs(record, preflight.start)
     notes += log_problems
-    if not run.cluster.events:  # the table and the report list the injected ones
-        notes += [str(restart) for restart in record.restarts]
     result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
     result = _with_analytical_model(result, run, cost, prepared.placement, engines)
 

@@ -100,7 +100,7 @@ def _execute(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult | None
 
 def _execute_in_temporary_folder(grid: Grid, job: Job, engines: RetimingEngines, order: Order) -> JobOutcome:
     assert grid.options.out is not None and job.options.out is not None, "the comparison has a folder"
-    # After a pause, a tracker would show a new run, and a cluster's faults would restart from other checkpoints.
+    # After a pause, a tracker would show a new run, and workers lost to injected faults could return.
     if job.options.checkpoint_every and not (job.options.log_to or job.run.cluster.events):
         engines = _PausingEngines(grid)
     with tempfile.TemporaryDirectory(prefix="geartrain-") as parent:

@@ -24,10 +24,6 @@ COMPRESSION_LEGEND = (
     "Codec: time to encode and decode messages, part of compute. In flight: time with messages in flight. Hidden: the "
     "part of it that overlaps with compute. Residual: memory per worker for error feedback, by the analytical model."
 )
-RESTART_LEGEND = (
-    "Lost work: training time since the last checkpoint that had to be repeated. Restarts: how often training resumed "
-    "from a checkpoint or with other workers."
-)
 INJECTED_FAULT_LEGEND = "Without events: the same run on the same cluster without its planned events."
 
 # The attribute of `Timing` for each heading.
@@ -147,16 +143,16 @@ def _throughput_columns(results: Sequence[RunResult]) -> _Columns:
 
 
 def _fault_columns(results: Sequence[RunResult], has_target: bool) -> _Columns:
-    """Return the columns that show what faults cost each run, such as repeated work and restarts."""
+    """Return the columns that compare the time of each run with and without injected faults."""
     columns = {}
     if has_target:
         columns["without\nevents"] = _column(results, "timing.time_to_target_without_events", format_table_time)
     else:
-        columns["training\ntime"] = _column(results, "timing.training_time", format_table_time)
+        # A run that a fault has ended early must not look fast.
+        finished = [result.error is None for result in results]
+        columns["training\ntime"] = _masked(_column(results, "timing.training_time", format_table_time), finished)
         columns["without\nevents"] = _column(results, "timing.training_time_without_events", format_table_time)
-    columns["lost\nwork"] = _column(results, "lost_work", format_table_time)
-    columns["restarts"] = [str(len(result.restarts)) for result in results]
-    faulty = [result.has_faults for result in results]
+    faulty = [result.setup.injects_faults for result in results]
     return {heading: _masked(cells, faulty) for heading, cells in columns.items()}
 
 
@@ -254,6 +250,4 @@ def column_legends(grid: Grid, results: Sequence[RunResult]) -> list[str]:
         lines.append(f"Time to target: interpolated between two evaluations. Evaluation time is {counted}.")
     if any(result.setup.injects_faults for result in results):
         lines.append(INJECTED_FAULT_LEGEND)
-    if any(result.has_faults for result in results):
-        lines.append(RESTART_LEGEND)
     return lines

@@ -162,7 +162,6 @@ SCENARIOS = {
     "unread shard": lambda: shards(strategy="parameter_server"),
     "one fails": lambda: train(make_task(model=fails_on_rank_one)),
     "overwrite": overwrite,
-    "max_restarts": lambda: train(max_restarts=1),
 }
 for function in (
     in_this_process,

@@ -91,7 +91,6 @@ def test_a_value_may_exceed_the_limit_of_the_store(ranks):
         ("unread shard", "only 2"),
         ("one fails", "weights.bin"),
         ("overwrite", "overwrite"),
-        ("max_restarts", "max_restarts"),
     ],
 )
 def test_every_process_gets_an_error_that_names_the_cause(ranks, scenario, named):

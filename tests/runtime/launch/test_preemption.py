@@ -75,7 +75,7 @@ def assert_resumes_exactly(folder, strategy):
     ],
 )
 def test_a_signal_saves_a_checkpoint_that_resumes_exactly(tmp_path, fault, strategy, loader_workers):
-    args = ["--workers", "2", "--strategy", strategy, "--max-restarts", "1"]
+    args = ["--workers", "2", "--strategy", strategy]
     with start_hosts(tmp_path, fault, *args, LOADER_WORKERS=loader_workers) as processes:
         assert exit_codes(processes) == [75]
     assert_resumes_exactly(tmp_path, strategy)

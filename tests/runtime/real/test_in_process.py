@@ -7,6 +7,7 @@ import threading
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from functools import partialmethod
 
 import psutil
 import pytest
@@ -84,8 +85,10 @@ def test_it_listens_only_on_loopback(monkeypatch):
 
 
 @pytest.mark.extended
-def test_losses_are_those_of_a_supervised_worker():
-    expected = train(max_restarts=1).quality.losses
+def test_losses_are_those_of_a_worker_in_its_own_process(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(RealEngine, "__init__", partialmethod(RealEngine.__init__, isolated=True))
+        expected = train().quality.losses
     assert train().quality.losses == expected
     assert train(callbacks=lambda metrics: torch.rand(1), log_every=1).quality.losses == expected
     with ThreadPoolExecutor(1) as pool:

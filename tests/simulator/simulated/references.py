@@ -1,24 +1,26 @@
 """Computes reference results on real gloo.
 
 `python -m tests.simulator.simulated.references OUT` writes `OUT/<world size>/<rank>.pt`. Ranks are forked after all
-imports, which dominate their run time. Examples run the same way, and the output of rank r goes to `OUT/<world
-size>/<example>.<r>.txt`.
+imports, which dominate their run time.
 """
 
 import faulthandler
 import importlib
 import os
-import runpy
 import sys
 import traceback
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from tests.runtime.launch.launching import free_port
+import torch
+import torch.distributed as dist
 
-ROOT = Path(__file__).parents[3]
-EXAMPLES = ("ddp", "fsdp2", "tensor_parallel", "pipeline_1f1b")
+from geartrain.common.torch_compat import SLOW_IMPORTS
+from tests.runtime.launch.launching import free_port
+from tests.simulator.simulated.run_cases import run_cases
+
 SIZES = (2, 4)
 IMPORTS = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel", "torch.distributed.pipelining")
 TIMEOUT = 110  # seconds per world size; several times the usual duration
@@ -57,33 +59,21 @@ def flush_and_exit(code: int) -> None:
     os._exit(code)
 
 
-def run_example(name: str, out: Path, rank: int) -> None:
-    """Run an example as a rank, with its output in a file."""
-    import torch.distributed as dist
-
-    path = ROOT / "examples" / f"{name}.py"
-    sys.argv[:] = [str(path)]
-    sys.stdout = (out / f"{name}.{rank}.txt").open("w")  # never restored: the process exits with the example
-    dist.destroy_process_group = lambda: flush_and_exit(0)  # the real one sometimes hangs on exited peers
-    runpy.run_path(str(path), run_name="__main__")
+def save_results(folder: Path, rank: int) -> None:
+    dist.init_process_group("gloo")
+    torch.save(run_cases(), folder / f"{rank}.pt")
+    dist.destroy_process_group()
 
 
-def main(out: Path, names: Sequence[str]) -> None:
-    import torch
-
-    from geartrain.common.torch_compat import SLOW_IMPORTS
-    from tests.simulator.simulated import run_cases
-
+def main(out: Path) -> None:
     for module in (*IMPORTS, *SLOW_IMPORTS):
         importlib.import_module(module)
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     for size in SIZES:
         (out / str(size)).mkdir(parents=True, exist_ok=True)
-        run_in_processes(size, lambda _: run_cases.main(out / str(size), list(names)))  # noqa: B023
-        for name in () if names else EXAMPLES:
-            run_in_processes(size, lambda rank: run_example(name, out / str(size), rank))  # noqa: B023
+        run_in_processes(size, partial(save_results, out / str(size)))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2:])
+    main(Path(sys.argv[1]))

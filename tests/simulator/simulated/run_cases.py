@@ -1,11 +1,7 @@
-"""A torchrun program that runs test cases: `run_cases.py OUT [--cuda] [NAME ...]`.
+"""Runs the test cases on one rank, of gloo or of the simulator."""
 
-It runs on both gloo and the simulator, and writes its results to `OUT/<rank>.pt`. With `--cuda`, it uses a GPU first.
-"""
-
-import sys
 import traceback
-from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -17,22 +13,14 @@ from tests.simulator.simulated.semantics import SEMANTICS
 ALL_CASES = {**CASES, **PROGRAMS, **SEMANTICS}
 
 
-def main(out: Path, names: list[str]) -> None:
-    if "--cuda" in names:
-        names.remove("--cuda")
-        torch.ones(2, device="cuda").sum().item()
-    dist.init_process_group("gloo")
+def run_cases() -> dict[str, Any]:
+    """Return the result or the traceback of each case, by name."""
     rank, size = dist.get_rank(), dist.get_world_size()
     results = {}
-    for name in names or ALL_CASES:
+    for name, case in ALL_CASES.items():
         torch.manual_seed(0)
         try:
-            results[name] = ALL_CASES[name](rank, size)
+            results[name] = case(rank, size)
         except Exception:
             results[name] = traceback.format_exc()
-    torch.save(results, out / f"{rank}.pt")
-    dist.destroy_process_group()
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2:])
+    return results

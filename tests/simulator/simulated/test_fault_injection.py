@@ -106,21 +106,19 @@ def test_deadlock_is_detected_despite_pending_faults():
         simulated(main, event)
 
 
-SCRIPT = """
-import torch, torch.distributed as dist
-dist.init_process_group("gloo")
-data = torch.empty(12_500_000, dtype=torch.uint8)
-dist.send(data, 1) if dist.get_rank() == 0 else dist.recv(data, 0)
-torch.ones(1).add_(1)
-"""
+def test_link_and_node_faults_add_up():
+    def main(ctx):
+        data = torch.empty(12_500_000, dtype=torch.uint8)
+        if ctx.rank == 0:
+            dist.send(data, 1)
+        else:
+            dist.recv(data, 0)
+        torch.ones(1).add_(1)
 
-
-@pytest.mark.extended
-def test_faults_apply_to_scripts(simulate):
     events = (
         InjectedFault(at=0.0, link="node-0", action="bandwidth 500 Mbit/s"),
         InjectedFault(at=0.0, node="node-1", action="slows to 0.5"),
     )
-    record = simulate(SCRIPT, cluster=CLUSTER.model_copy(update={"events": events}), compute=ConstantCompute(0.1))
+    record = simulated(main, *events, compute=ConstantCompute(0.1))
     # 0.2 s on the wire and two operations of 0.1 s, which take twice as long on the second machine.
     assert [round(log.end, 3) for log in record.logs] == [0.4, 0.6]

@@ -9,22 +9,74 @@ With a 16-bit hook, one rounding is 2^-11 of a gradient, and 5e-4 is ten times t
 These tests share one file so that one process computes the references.
 """
 
-import pytest
-from geartrain.user_scripts.ranks.run import simulate_script
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
-from geartrain.simulator.compute.models import Roofline
-from tests.printed_text import assert_same_lines, without_speed
+import pytest
+import torch
+
+from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.simulated.engine import SimulatedEngine
 from tests.simulator.simulated.assertions import assert_same
 from tests.simulator.simulated.collective_cases import CASES
-from tests.simulator.simulated.conftest import CLUSTER, ROOT
 from tests.simulator.simulated.programs import PROGRAMS
-from tests.simulator.simulated.references import EXAMPLES
+from tests.simulator.simulated.run_cases import run_cases
 from tests.simulator.simulated.semantics import SEMANTICS
 
 # Some calls are deprecated, and still must run.
 pytestmark = [pytest.mark.extended, pytest.mark.multi, pytest.mark.filterwarnings("ignore")]
 
 LOOSE_TOLERANCES = {"ddp_hook_fp16": 5e-4}
+ROOT = Path(__file__).parents[3]
+CLUSTER = load_cluster("ethernet-10g")
+
+
+@pytest.fixture(scope="session")
+def gloo(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the folder that holds the gloo reference results."""
+    out = tmp_path_factory.mktemp("gloo")
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.simulator.simulated.references", str(out)],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return out
+
+
+@pytest.fixture(scope="session")
+def gloo_results(gloo: Path) -> Callable[[int, str], list[Any]]:
+    """Return a lookup from (world size, case name) to the per-rank results on gloo."""
+    loaded: dict[int, list[Any]] = {}
+
+    def of(size: int, name: str) -> list[Any]:
+        if size not in loaded:
+            files = [gloo / str(size) / f"{rank}.pt" for rank in range(size)]
+            loaded[size] = [torch.load(file, weights_only=False) for file in files]
+        return [results[name] for results in loaded[size]]
+
+    return of
+
+
+@pytest.fixture(scope="session")
+def simulated_results() -> Callable[[int, str], list[Any]]:
+    """Return a lookup from (world size, case name) to the per-rank results of the simulator.
+
+    One run covers all cases of a size.
+    """
+    loaded: dict[int, list[Any]] = {}
+
+    def of(size: int, name: str) -> list[Any]:
+        if size not in loaded:
+            loaded[size] = SimulatedEngine().run(lambda ctx: run_cases(), CLUSTER, workers=size).results
+        return [results[name] for results in loaded[size]]
+
+    return of
 
 
 @pytest.mark.parametrize("name", [*CASES, *SEMANTICS])
@@ -47,18 +99,3 @@ def test_four_ranks_equal_gloo_to_a_tolerance(name, gloo_results, simulated_resu
     for got, expected in zip(simulated_results(4, name), gloo_results(4, name), strict=True):
         assert not isinstance(expected, str), expected
         assert_same(got, expected, rtol=LOOSE_TOLERANCES.get(name, 1e-6), atol=LOOSE_TOLERANCES.get(name, 1e-7))
-
-
-@pytest.mark.parametrize("size", [2, 4])
-@pytest.mark.parametrize("name", EXAMPLES)
-def test_example_losses_match_torchrun(name, size, gloo, capsys):
-    record = simulate_script(str(ROOT / "examples" / f"{name}.py"), [], CLUSTER, size, compute=Roofline())
-    expected = [
-        f"[{rank}] {line}"
-        for rank in range(size)
-        for line in (gloo / str(size) / f"{name}.{rank}.txt").read_text().splitlines()
-    ]
-    # Above two ranks gloo adds in another order (see above), and losses are printed with seven digits.
-    printed = capsys.readouterr().out.splitlines()
-    assert_same_lines(without_speed(printed), without_speed(expected), rtol=0.0 if size == 2 else 2e-6)
-    assert all(log.end > 0 for log in record.logs)

@@ -346,12 +346,11 @@ def test_configuration_saves_nothing_by_default_and_has_absolute_paths(workdir):
     assert not config.is_periodic
 
 
-@pytest.mark.parametrize("reason", [None, "every", "every_seconds", "on_preemption", "on_request", "elastic"])
+@pytest.mark.parametrize("reason", [None, "every", "every_seconds", "on_preemption", "on_request"])
 def test_only_the_first_rank_of_a_run_that_may_save_locks_and_clears_the_folder(reason, tmp_path):
     make_checkpoint(tmp_path, 1)
-    settings = {"every": 0} if reason in (None, "elastic") else {"every": 0, reason: 1}
+    settings = {"every": 0} if reason is None else {"every": 0, reason: 1}
     for ctx in reversed(Ranks(2).contexts):
-        ctx.control_plane.elastic = reason == "elastic"
         owns_folder = ctx.rank == 0 and reason is not None
         rank = Rank(ctx, tmp_path, **settings)
         with rank, pytest.raises(TaskError) if owns_folder else nullcontext(), lock_folder(tmp_path):

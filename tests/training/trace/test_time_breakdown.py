@@ -206,3 +206,10 @@ def test_wait_for_receiver_blocked_on_straggler_stays_a_wait():
         ("wait", 5.0, 7.0, 2),
         ("communication", 7.0, 8.0, 2),
     ]
+
+
+def test_lost_worker_is_excluded_after_its_last_step():
+    run = record(rank(0, steps=[(0.0, 1.0), (1.0, 2.0)], end=2.0), rank(1, steps=[(0.0, 1.0)], end=1.0))
+    run.lost = {1: "was killed"}
+    finished = compute_run_time_breakdown(run).finished_steps()
+    assert {step: len(workers) for step, workers in finished.items()} == {0: 2, 1: 1}

@@ -60,7 +60,6 @@ def test_cell_json_has_expected_values():
         "efficiency": 0.5,
         "error": None,
         **dict.fromkeys(("training_time", "training_time_without_events", "time_to_target_without_events")),
-        **dict.fromkeys(("lost_work", "restarts")),
     }
 
 

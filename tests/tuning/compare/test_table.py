@@ -6,7 +6,7 @@ from rich.console import Console
 from geartrain.common.errors import DeadlockError
 from geartrain.common.result import print_display_items
 from geartrain.simulator.cluster import InjectedFault, load_cluster
-from geartrain.training.trace.rank_log import Restart, Span
+from geartrain.training.trace.rank_log import Span
 from geartrain.tuning.compare.runner import run_grid
 from geartrain.tuning.compare.table import runs_table
 from tests.printed_text import unwrapped
@@ -106,20 +106,6 @@ def test_lost_workers_are_reported():
     assert [result.nodes.lost_workers for result in comparison.results] == [{}, {1: "was killed by SIGKILL in step 2"}]
 
 
-def test_real_restarts_show_lost_work():
-    def restart(main, workers, run):
-        if main.strategy.time == 2.0:
-            why = "rank 1 (worker) was killed by SIGKILL"
-            run.restarts = [Restart(time=3.0, resumed=4.0, step=1, lost_work=0.5, workers=workers, why=why)]
-
-    comparison = run_grid(grid(engine=FakeEngine(restart)), RecordingProgress())
-    shown = printed(comparison)
-    assert "Lost work" in shown and "without" not in shown
-    (remark,) = comparison.footnotes(details=False)
-    assert remark.endswith("was killed by SIGKILL; 2 workers continued 1 s later, 500 ms of work was lost")
-    assert [(row["restarts"], row["lost_work"]) for row in comparison.records()] == [(None, None), (1, 0.5)]
-
-
 def test_injected_faults_are_compared_with_fault_free_run():
     """The fake engine takes as long on a cluster with events, so both times are equal."""
     cluster = load_cluster("ethernet-1g").model_copy(
@@ -127,7 +113,6 @@ def test_injected_faults_are_compared_with_fault_free_run():
     )
     comparison = run_grid(grid(clusters=[cluster]), RecordingProgress())
     shown = printed(comparison)
-    assert "without" in shown and "Lost work" in shown
+    assert "without" in shown
     for result in comparison.results:
         assert result.timing.training_time == result.timing.training_time_without_events > 0
-        assert result.record()["restarts"] == 0

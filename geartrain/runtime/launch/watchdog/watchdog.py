@@ -42,10 +42,13 @@ class Watchdog:
         self._roles = roles
         self._timeout = timeout
         self._stop_signal = stop_signal
-        self._lock = threading.Lock()
         self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
-        self.reset()
+        self.verdict: HangDiagnosis | None = None
+        self._seconds_stopped = 0.0
+        self._beats: dict[int, Heartbeat] = {}
+        self._seconds_since_abort = 0.0
+        self._deadline = Deadline(timeout, lambda: describe_ranks(self._rank_states(), roles))
 
     def __enter__(self) -> Watchdog:
         self._thread.start()
@@ -55,22 +58,12 @@ class Watchdog:
         self._stop_event.set()
         self._thread.join()
 
-    def reset(self) -> None:
-        """Clear the state of the previous attempt before a restart."""
-        with self._lock:
-            self.verdict: HangDiagnosis | None = None
-            self._seconds_stopped = 0.0
-            self._beats: dict[int, Heartbeat] = {}
-            self._seconds_since_abort = 0.0
-            self._deadline = Deadline(self._timeout, lambda: describe_ranks(self._rank_states(), self._roles))
-
     def _watch(self) -> None:
         while not self._stop_event.wait(POLL_SECONDS):
-            with self._lock:
-                if self.verdict is not None:
-                    self._kill_ranks_after_grace()
-                elif self._has_timed_out():
-                    self._abort()
+            if self.verdict is not None:
+                self._kill_ranks_after_grace()
+            elif self._has_timed_out():
+                self._abort()
 
     def _has_timed_out(self) -> bool:
         for rank, beat in enumerate(read_heartbeats(self._folder, len(self._roles))):
