@@ -77,7 +77,7 @@ class DeviceProfile:
     Attributes:
         name: Profile name.
         host, date, num_threads, source: Conditions of the measurement.
-        device: Peak rates of the device.
+        device: Peak FLOP/s and memory bandwidth of the device.
         queued: Whether kernels run asynchronously, as on an accelerator. On a CPU, host and device times add up.
         curves: Time over bytes for each kernel class.
         fits: Matmul fits by class and dtype: "product/fp32", "convolution3x3/fp32", "convolution_backward3x3/fp32".

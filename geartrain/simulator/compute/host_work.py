@@ -49,7 +49,7 @@ default: link: about what PCIe 3.0 x16 leaves of 15.75 GB/s; update: fitted, as 
 
 @dataclass(frozen=True)
 class HostResourcesPerRank:
-    """One worker's share of its host's bandwidth and memory.
+    """One worker's share of its node's bandwidth and memory.
 
     Attributes:
         link_bandwidth: Host-device bytes per second, or None if no copy is needed.

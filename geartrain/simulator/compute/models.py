@@ -1,9 +1,9 @@
 """Operator costs (`OpCost`), the compute models that turn them into seconds, and step times.
 
-FittedCompute      uses the device's peak rates and efficiencies fitted to GPU measurements; the default
-Roofline           uses the device's peak rates
+FittedCompute      uses the device's peak throughput and efficiencies fitted to GPU measurements; the default
+Roofline           uses the device's peak throughput
 ConstantCompute    uses the same time for every kernel
-MeasuredCompute    uses a table measured on a host
+MeasuredCompute    uses a table measured on a node
 ProfiledCompute    uses a per-kernel device profile; see `geartrain.simulator.compute.device_profile`
 """
 
@@ -253,7 +253,7 @@ def _cached_kernel_timer(device: Device) -> Callable[[OpCost], float]:
 
 
 def _memory_seconds(nbytes: float, num_kernels: int, device: Device) -> float:
-    """Return the time in which memory-bound kernels move `nbytes` bytes at the device's peak rates.
+    """Return the time in which memory-bound kernels move `nbytes` bytes at the device's peak bandwidth.
 
     Most inputs were written by the kernel just before, so they are still in the L2 cache if they fit. A kernel that
     moves twice the size of the cache has evicted them before it reads them.
@@ -318,7 +318,7 @@ class ConstantCompute(ComputeModel):
 
 @dataclass(frozen=True)
 class MeasuredCompute(ComputeModel):
-    """Compute model that uses times measured on one host, regardless of the device.
+    """Compute model that uses times measured on one node, regardless of the device.
 
     An unmeasured operator uses a roofline of the table's best rates, scaled to the efficiency of its class
     (convolution, matmul or other). `report` counts these estimates.

@@ -1,4 +1,4 @@
-"""Operator times measured on one host, keyed by shape and stored as JSON."""
+"""Operator times measured on one node, keyed by shape and stored as JSON."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class OpTimingEntry:
 
     Attributes:
         seconds: Measured time.
-        flop, nbytes: FLOPs and memory traffic, from which the host's rates are derived.
+        flop, nbytes: FLOPs and memory traffic, from which the CPU's throughput is derived.
     """
 
     seconds: float

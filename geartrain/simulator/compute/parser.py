@@ -25,7 +25,7 @@ def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -
 
     Args:
         text: String to parse.
-        measure: Callable that measures a table on this host. Required for "measured".
+        measure: Callable that measures a table on this node. Required for "measured".
     """
     kind, _, rest = text.partition(":")
     if text == "fitted":

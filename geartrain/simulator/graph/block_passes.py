@@ -209,7 +209,7 @@ def shard_and_fuse_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
             layer = with_weight_casts(layer, split.workload.dtype)
         shards.append(item._replace(layer=layer))
     if forward_launches or backward_launches:
-        # The host works ahead within a block, so it matters little which of its layers is charged.
+        # The host works ahead within a block, so it matters little to which layer the time is added.
         first = shards[0].layer
         first = replace(
             first,

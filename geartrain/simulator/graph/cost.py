@@ -445,7 +445,7 @@ def _describe_layout(
     if any(plan.cpu_offload for plan in layout.plans):
         note = "the host stores and updates the shards; waiting for it counts as compute"
         if not placement.host(0):
-            note += "; the cluster file does not describe `host`, so usual rates are assumed"
+            note += "; the cluster file does not describe `host`, so typical bandwidths are assumed"
         yield note
     if layout.nvme_path:
         rate = host_resources_per_rank(placement, 0).storage_bandwidth / 1e9

@@ -6,8 +6,8 @@ and the gradient state, so it is recorded once per key:
     key       = (batch size, for each parameter: requires a gradient?, already has one?)
     recording = (operator costs, parameter whose gradient is then ready), ..., remaining operator costs
 
-A replay charges the same costs and calls the same hooks in the same order. Strategy code still runs on every rank, so
-its communication may depend on the rank, on randomness and on arrival order.
+A replay adds the same simulated time and calls the same hooks in the same order. Strategy code still runs on every
+rank, so its communication may depend on the rank, on randomness and on arrival order.
 """
 
 from __future__ import annotations

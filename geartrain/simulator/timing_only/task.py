@@ -1,8 +1,8 @@
 """Simulated training from a model's traced costs, in wall-clock time that depends on layer count, not layer size.
 
 Its proxy model lives on the meta device and has the workload's parameter names, shapes and order. Forward and backward
-charge each layer's cost, and gradients become ready in the same order and at the same times as in the real model. The
-optimizer charges the update without running operators, so nothing is counted twice.
+add each layer's simulated time, and gradients become ready in the same order and at the same times as in the real
+model. The optimizer adds the time of the update without running operators, so nothing is counted twice.
 
 By default, the backward pass is recorded once and replayed (`geartrain.simulator.timing_only.backward_recorder`). This
 gives bit-identical times in a quarter of the real time, so a thousand ranks run in seconds.
@@ -191,7 +191,7 @@ class TimingOnlyModel(nn.Module):
     """A meta-tensor model that has a workload's parameters and advances the simulated clock instead of computing.
 
     `forward` takes any tensor with the batch along dim 0, ignores its values and returns a scalar loss. A layer's
-    modules are called before its cost is charged, so forward hooks fire in order.
+    modules are called before its simulated time is added, so forward hooks fire in order.
 
     Args:
         costs: State shared by all proxy models of the workload.

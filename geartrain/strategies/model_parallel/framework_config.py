@@ -88,7 +88,7 @@ class ParsedFrameworkConfig:
     Attributes:
         options: Options of the equivalent `Parallel` strategy.
         ranks, batch, batch_per_worker: World size and samples per optimizer step, where the file states them.
-        gpus_per_node: Processes per machine, if the file names several machines.
+        gpus_per_node: Processes per node, if the file names several nodes.
         unmodeled: Settings that may affect time or memory but are ignored, as "key=value".
     """
 

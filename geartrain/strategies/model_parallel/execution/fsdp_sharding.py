@@ -521,7 +521,7 @@ class _BlockOrderEnforcer:
             return  # recomputation, or a pipeline, which checks the order itself
         if block not in self._remaining:
             raise StrategyError(
-                f"the block {block.call.name} ran again or out of order, unlike for the first batch, so ranks would "
+                f"the block {block.call.name} ran again or out of order compared with the first batch, so ranks would "
                 "gather different parameters.\n  move the varying control flow into one block, or use ddp"
             )
         self._skip_blocks_before(block)

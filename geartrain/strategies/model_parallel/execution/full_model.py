@@ -74,7 +74,7 @@ from geartrain.training.task.evaluation import isolated_evaluation
 
 logger = logging.getLogger(__name__)
 
-_MIN_IN_PLACE_BYTES = 2**16  # Fewer trained weights are not worth a trial; chosen.
+_MIN_IN_PLACE_BYTES = 2**16  # Smaller models are gathered without probing for in-place evaluation.
 # When gathers are worth a warning; both chosen.
 _MIN_REPORTED_SECONDS = 10.0
 _MIN_REPORTED_SHARE = 0.1
@@ -301,7 +301,7 @@ class FullModelGatherer:
             self._activation_bytes = -1
             return None
         metrics = average_batch_metrics([results[index] for index in sorted(results)])
-        # A placeholder may have reached a metric in a batch that is unlike those of the trial.
+        # A placeholder may have reached a metric in a batch that is unlike those of the probe.
         return metrics if all(map(math.isfinite, metrics.values())) else None
 
     def _try_in_place(self, pipeline: PipelineRanks) -> int:

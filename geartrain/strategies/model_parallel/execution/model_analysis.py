@@ -253,6 +253,6 @@ def _check_task_supports_layout(task: Task, layout: ParallelLayout) -> None:
     recomputes = layout.pp > 1 and any(plan.activation_checkpoint != "none" for plan in layout.plans)
     if task.sync_batch_norm and (recomputes or layout.rank_order):
         raise StrategyError(
-            "sync_batch_norm works neither with rank_order nor with activation checkpointing in a pipeline.\n"
+            "sync_batch_norm does not support rank_order, or activation checkpointing in a pipeline.\n"
             "  leave out one of them"
         )

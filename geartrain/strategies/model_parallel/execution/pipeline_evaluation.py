@@ -2,7 +2,7 @@
 
 As in training, every stage runs the task's code on a model whose other blocks are skipped. That code may call the model
 several times for one batch, say for the metrics and for the loss, and the last stage then uses the activations again.
-So it works only if all those passes compute the same. A trial decides that, and a metric that generates text fails it.
+So it works only if all those passes compute the same. A probe decides that, and a metric that generates text fails it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from geartrain.training.task.rng import fork_rng
 
 logger = logging.getLogger(__name__)
 
-_TRIAL_SAMPLES = 2
+_PROBE_SAMPLES = 2
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 
 
@@ -142,7 +142,7 @@ def measure_activations(task: Task, model: nn.Module, partition: StagePartition,
         model: The unsplit model with any weights, in eval mode.
     """
     try:
-        (batch,) = sample_eval_batches(task, _TRIAL_SAMPLES, _TRIAL_SAMPLES)
+        (batch,) = sample_eval_batches(task, _PROBE_SAMPLES, _PROBE_SAMPLES)
         expected = _evaluate_unsplit(task, model, partition, batch.to(device).map(torch.clone))
         parameters = dict(model.named_parameters())
         result: _Handover | BatchMetrics = _Handover()
@@ -158,7 +158,7 @@ def measure_activations(task: Task, model: nn.Module, partition: StagePartition,
     except Exception as error:  # if the task itself is at fault, its evaluation with gathered weights says so
         logger.info("The pipeline gathers weights to evaluate, since its stages cannot: %s", error)
         return None
-    return math.ceil(num_bytes / _TRIAL_SAMPLES)
+    return math.ceil(num_bytes / _PROBE_SAMPLES)
 
 
 def _evaluate_unsplit(task: Task, model: nn.Module, partition: StagePartition, batch: Batch) -> BatchMetrics:

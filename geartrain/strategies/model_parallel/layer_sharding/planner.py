@@ -516,7 +516,7 @@ class _SplitPlanner:
             if len(choices) > 1:
                 raise StrategyError(f"{' and '.join(names)} are tied; give them the same tensor axes")
             if choices != {self._layout.default.tensor} and not any(self._is_in_a_block(name) for name in names):
-                raise StrategyError(f"{names[0]} belongs to no block with its plan; give it the default tensor axes")
+                raise StrategyError(f"{names[0]} is outside the overridden blocks; give it the default tensor axes")
 
     def _is_in_a_block(self, name: str) -> bool:
         return any(_module_contains(block, name) for block in self._blocks)

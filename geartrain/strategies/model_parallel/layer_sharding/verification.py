@@ -78,7 +78,7 @@ def _compare_sharded_block_with_original(
             raise SplitMismatchError("its output changes")
         for key, buffer in expected.buffers.items():
             if not _tensors_close(rank.buffers[key], buffer):
-                raise SplitMismatchError(f"its buffer {key} gets other values")
+                raise SplitMismatchError(f"its buffer {key} differs from that of the unsharded module")
     # Under "sum", only the gradients of parameters are partial.
     input_convention = "mean" if convention == "mean" else "complete"
     for index, gradient in enumerate(expected.input_gradients):

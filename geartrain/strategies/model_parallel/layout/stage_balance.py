@@ -20,7 +20,9 @@ def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
         (2, 2, 1)
     """
     if count > len(work):
-        raise StrategyError(f"cannot split a model of {len(work)} block(s) into {count} chunks")
+        raise StrategyError(
+            f"cannot split a model of {len(work)} block(s) into {count} chunks; reduce pp or virtual_stages"
+        )
     prefix = np.array([0.0, *accumulate(work)])
     # spans[start, stop] is the work of the blocks from `start` up to `stop`, or infinite if there are none.
     spans = np.where(np.tri(len(prefix), dtype=bool), np.inf, prefix - prefix[:, None])
