@@ -16,6 +16,7 @@ from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
@@ -73,7 +74,7 @@ def peak_memory(quick: bool) -> Outputs:
         strategy = parse(case.strategy)
         services = strategy.roles(case.workers).services
         setup = (task_workload(case.task), Placement(CLUSTER, case.workers, services), case.batch, DEFAULT_COMPUTE)
-        strategy = strategy.resolve_options(*setup)
+        strategy = resolve_with_costs(strategy, *setup)
         predicted = total_bytes(CostModel.of(strategy).step_cost(*setup).memory)
         probe = MemoryProbe(
             Trainer(strategy=strategy, task=case.task, steps=case.steps, batch=case.batch, evaluate=False)

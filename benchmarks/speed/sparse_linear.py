@@ -19,6 +19,7 @@ from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.trainer import Trainer
@@ -104,7 +105,7 @@ def time_epochs(engine, task, strategies, workers, epochs):
     """Return the seconds per epoch, the CPU seconds of the busiest rank and the loss, each by strategy."""
     cluster = load_cluster("local")
     batch = workers * task.batch_per_worker
-    resolved = [each.resolve_options(None, Placement(cluster, workers), batch, task=task) for each in strategies]
+    resolved = [resolve_with_costs(each, None, Placement(cluster, workers), batch, task=task) for each in strategies]
     results = engine.run(TimedTrainers(resolved, task, batch, epochs), cluster, workers=workers).results
     seconds, cpu_seconds, losses = np.transpose(results)
     return seconds.max(1), cpu_seconds.max(1), losses.mean(1)

@@ -18,6 +18,7 @@ from geartrain.comm.collectives.ring import ring_all_reduce
 from geartrain.papers.switchml.method import SwitchML
 from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
 from geartrain.simulator.cluster import LinkSpec, Placement, ServicePlacement
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.emulated.engine import EmulatedEngine
 from geartrain.training.core.context import Context
 
@@ -60,7 +61,7 @@ def all_reduce(quick: bool) -> Outputs:
         cluster = emulated_star(LinkSpec(bandwidth=bandwidth, latency="0 s", mtu=f"{mtu} B"))
         slots, burst = (256, 32) if mtu < 4000 else (96, 12)
         strategy = SwitchML(slots=slots, burst=burst, timeout=0.1)
-        strategy = strategy.resolve_options(None, Placement(cluster, workers, SWITCH), workers)
+        strategy = resolve_with_costs(strategy, None, Placement(cluster, workers, SWITCH), workers)
         timers = [AllReduceTimer(name, strategy, nbytes) for name in IMPLEMENTATIONS]
         records = [EmulatedEngine().run(timer, cluster, workers=workers, services=SWITCH) for timer in timers]
         seconds = [min(slowest_worker_seconds(record)) for record in records]

@@ -8,6 +8,7 @@ from functools import cached_property
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.types import TIGHT_FIT_PENALTY, PlanRequest
+from geartrain.simulator.costs.resolution import resolve_parallel
 from geartrain.simulator.graph.bounds import BlockBounds, StepBounds, step_bounds
 from geartrain.simulator.graph.framework_profiles import framework_for_layout
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, has_tp_pairs_across_blocks, partition_workload
@@ -119,7 +120,7 @@ class LayoutBounds:
     def _step(self) -> StepBounds | None:
         spec = self._spec
         try:
-            resolved = self._strategy.resolve_options(spec.workload, self._placement, spec.batch, self._compute_model)
+            resolved = resolve_parallel(self._strategy, spec.workload, self._placement, spec.batch, self._compute_model)
             return step_bounds(self._partition(resolved), bool(spec.cluster.collectives.staging_copy))
         except ConfigurationError:  # the prediction records the reason
             return None

@@ -9,6 +9,7 @@ from geartrain.common.number_format import format_duration
 from geartrain.planning.types import PlanCandidate
 from geartrain.reports.timeline import RunTimeline, TimelineInterval, TimelineRow, build_timeline, timeline_view
 from geartrain.reports.views import FigureView
+from geartrain.simulator.costs.resolution import resolve_parallel
 from geartrain.simulator.graph.builder import build_step_graph
 from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.simulator.graph.partitioned_model import partition_workload
@@ -48,7 +49,7 @@ def _analytical_timeline(spec: RunSpec, strategy: Parallel, step_time: float) ->
     placement = spec.placement()
     compute_model = spec.framework_compute_model
     strategy = replace(strategy, framework=spec.assumed_framework)
-    layout = strategy.resolve_options(spec.workload, placement, spec.batch, compute_model).layout(spec.ranks)
+    layout = resolve_parallel(strategy, spec.workload, placement, spec.batch, compute_model).layout(spec.ranks)
     model = partition_workload(spec.workload, layout, spec.assumed_framework)
     local_batch = spec.batch // layout.size(layout.data_axes())
     graphs = [build_step_graph(model, stage, local_batch).nodes for stage in range(layout.pp)]

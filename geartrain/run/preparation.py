@@ -20,6 +20,7 @@ from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, Roofline
+from geartrain.simulator.costs.resolution import needs_workload, resolve_with_costs
 from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.simulator.graph.framework_overhead import with_framework_timing
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework
@@ -35,7 +36,7 @@ from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.core.framework import EAGER
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
-from geartrain.training.core.strategy import Strategy, check_batch_size
+from geartrain.training.core.strategy import check_batch_size
 from geartrain.training.results.run_result import RunCommand, RunSetup
 from geartrain.training.task.definition import Task, data_sources, has_clients, plateau_mode
 from geartrain.training.task.meta_model import build_meta_model
@@ -140,7 +141,7 @@ def prepare(
         placement.speeds = choice.speeds or placement.speeds
         if checkpoints is not None:
             checkpoints = replace(checkpoints, worker_speeds=choice.speeds)
-    strategy = strategy.resolve_options(workload, placement, run.batch, choice_compute, task)
+    strategy = resolve_with_costs(strategy, workload, placement, run.batch, choice_compute, task)
     if strategy.needs_dense_gradients:
         reject_sparse_gradients(build_meta_model(task), str(strategy))
 
@@ -225,7 +226,7 @@ def _traced_step(run: Run) -> Workload | None:
     """Return the description of a training step, or None if the task cannot be traced or nothing needs it."""
     if run.task is None:
         return run.workload
-    has_automatic_options = type(run.strategy).resolve_options is not Strategy.resolve_options
+    has_automatic_options = needs_workload(run.strategy)
     if has_automatic_options or (run.cluster.batch_split == "speed" and not _measures_speeds(run)):
         return task_workload_if_traceable(run.task)
     return None  # tracing is slow

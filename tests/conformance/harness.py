@@ -9,6 +9,7 @@ from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.simulated_cost import traffic_per_step
 from geartrain.simulator.step_cost import Traffic
@@ -71,7 +72,7 @@ def with_resolved_strategy(main: Any, cluster: Cluster, workers: int) -> Any:
     if not (main.strategy.requirements.sequential_model or isinstance(main.strategy, LayoutSearch | Auto)):
         return main
     place = Placement(cluster, workers, main.strategy.roles(workers).services)
-    return replace(main, strategy=main.strategy.resolve_options(task_workload(main.task), place, main.batch))
+    return replace(main, strategy=resolve_with_costs(main.strategy, task_workload(main.task), place, main.batch))
 
 
 def run(

@@ -49,7 +49,7 @@ def run(lab: Lab) -> Findings:
     for network in (*lab.pick(short=(), default=OTHER_NETWORKS), "worldwide"):
         spec = replace(job, cluster=f"dtfm-{network}").spec(search)
         with lab.stage(f"placing the stages on dtfm-{network}"):
-            layout = search.resolve_options(spec.workload, spec.placement(), spec.batch, spec.framework_compute_model)
+            layout = search.choose_options(spec.workload, spec.placement(), spec.batch, spec.framework_compute_model)
             times = []
             for order in (layout.rank_order, None, *orders):
                 times.append(predict(replace(spec, strategy=replace(layout, rank_order=order))).step_time)

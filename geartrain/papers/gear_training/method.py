@@ -30,6 +30,7 @@ from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlac
 from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineClaims, UnevenPipelineStrategy
 from geartrain.papers.shared.uneven_pipeline.worker import StageWorker
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, format_split_points
@@ -43,7 +44,7 @@ from geartrain.tuning.conformance.claims import Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)
-class Gear(UnevenPipelineStrategy):
+class Gear(CostBasedChoice, UnevenPipelineStrategy):
     """Splits the model into consecutive chunks (gears), each with its own workers, optimizer and update rate.
 
         speeds=1-R, for the R micro-batches of a global batch:
@@ -195,7 +196,7 @@ class Gear(UnevenPipelineStrategy):
                 plans.append(planning.MultiratePipelinePlan(chunks, candidate))
         return plans
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,
@@ -236,7 +237,7 @@ class GearCostModel(CostModel):
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        resolved = self.strategy.choose_options(workload, placement, batch, compute_model)
         schedule = resolved.build_schedule(placement.num_workers)
         num_microbatches = min(schedule.num_microbatches, batch)
         costs = WorkloadStageCostModel(workload, placement, batch, num_microbatches, compute_model)

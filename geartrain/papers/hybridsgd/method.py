@@ -23,6 +23,7 @@ from geartrain.papers.shared.sparse_linear.worker import (
 )
 from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, host_resources_per_rank
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import Placement
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.workload.spec import Workload
@@ -37,7 +38,7 @@ _UNROLL_CANDIDATES = tuple(2**exponent for exponent in range(11))
 
 
 @dataclass(frozen=True, kw_only=True)
-class HybridSGD(SparseLinearStrategy):
+class HybridSGD(CostBasedChoice, SparseLinearStrategy):
     """Workers form a grid. Each row is a model replica with its own samples, whose workers split the features.
 
         every `unroll` updates:  all-reduce X w and X X^T of their samples X within the replica,
@@ -88,7 +89,7 @@ class HybridSGD(SparseLinearStrategy):
             )
         return Roles()
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,
@@ -145,7 +146,7 @@ class HybridSGD(SparseLinearStrategy):
         if num_workers in (1, self.replicas):
             return num_workers, 1  # unrolling has no all-reduce to save
         if self.replicas is None or self.unroll is None:
-            raise StrategyError("hybridsgd has no grid yet; give replicas and unroll, or call resolve_options")
+            raise StrategyError("hybridsgd has no grid yet; give replicas and unroll, or call choose_options")
         return self.replicas, self.unroll
 
     def bind(self, ctx: Context, task: Task) -> Worker:

@@ -14,6 +14,7 @@ from geartrain.papers.one_weird_trick.forward import (
     verify_head_can_be_sharded,
 )
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.cost import layout_cost
@@ -38,7 +39,7 @@ from geartrain.tuning.search_space import SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)
-class OneWeirdTrick(Strategy):
+class OneWeirdTrick(CostBasedChoice, Strategy):
     """Replicates a CNN's convolutions and shards its final linear layers, the head, by output features.
 
         a_i = convolutions(x_i)                         on each worker's own samples
@@ -131,7 +132,7 @@ class OneWeirdTrick(Strategy):
         else:
             self._verified_layout(task, num_workers)
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,
@@ -173,7 +174,7 @@ class OneWeirdTrickCostModel(CostModel):
         num_workers = placement.num_workers
         if num_workers == 1:
             return CostModel.of(Single()).step_cost(workload, placement, batch, compute_model)
-        strategy.resolve_options(workload, placement, batch)  # raises for unequal batch sizes
+        strategy.choose_options(workload, placement, batch)  # raises for unequal batch sizes
         layout = strategy.build_layout(classifier_linear_names(workload), num_workers)
         assert layout.head is not None
         cost = layout_cost(workload, with_global_batch(layout, batch), placement, batch, compute_model)

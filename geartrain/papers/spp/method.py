@@ -49,6 +49,7 @@ from geartrain.papers.shared.uneven_pipeline.worker import SynchronousStageWorke
 from geartrain.papers.spp.device_order import min_cut_order
 from geartrain.papers.spp.partitioner import partition_stages
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.pipeline_chunks import format_split_points, with_sequential_blocks
@@ -91,7 +92,7 @@ class _TimedPlan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SPP(UnevenPipelineStrategy):
+class SPP(CostBasedChoice, UnevenPipelineStrategy):
     """A pipeline of stages, planned for the model and the cluster.
 
         order        the devices by recursive minimum cuts, so that adjacent ones have fast links
@@ -198,7 +199,7 @@ class SPP(UnevenPipelineStrategy):
             raise StrategyError("an interleaved pipeline needs 2 workers or more; with one use another schedule")
         return Roles()
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,
@@ -420,7 +421,7 @@ class SPPCostModel(CostModel):
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        resolved = self.strategy.choose_options(workload, placement, batch, compute_model)
         assert resolved.plan is not None and resolved.num_microbatches is not None, "it was planned"
         costs = self.strategy.stage_costs(workload, placement, batch, compute_model, resolved.num_microbatches)
         note = f"plan {resolved.plan} (blocks@workers of each stage), {resolved.num_microbatches} micro-batch(es)"

@@ -12,6 +12,7 @@ from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlac
 from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineClaims, UnevenPipelineStrategy
 from geartrain.papers.shared.uneven_pipeline.synchronous_cost import SynchronousPipelineCost
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.sharded_classifier import classifier_linear_names
@@ -30,7 +31,7 @@ _MAX_EXHAUSTIVE_DENSE_WORKERS = 8  # beyond this, only powers of two are tried
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stanza(UnevenPipelineStrategy):
+class Stanza(CostBasedChoice, UnevenPipelineStrategy):
     """Gives the dense layers of a CNN to a few workers, so that their large gradients never cross the whole cluster.
 
         convolution workers   forward on their samples;  send the activations to a dense worker
@@ -84,7 +85,7 @@ class Stanza(UnevenPipelineStrategy):
             )
         return Roles()
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,
@@ -151,7 +152,7 @@ class StanzaCostModel(CostModel):
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        resolved = self.strategy.choose_options(workload, placement, batch, compute_model)
         costs = WorkloadStageCostModel(workload, placement, batch, self.strategy.num_microbatches, compute_model)
         cost = resolved.pipeline_cost(costs)
         note = f"{resolved.dense_workers} dense worker(s) hold the layers from {resolved.split_points} on"

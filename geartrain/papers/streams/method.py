@@ -21,6 +21,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -44,7 +45,7 @@ _ALL_REDUCE_STRATEGY = DDP(overlap=False, bucket_size=None)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Streams(AccumulationOptions, Strategy):
+class Streams(CostBasedChoice, AccumulationOptions, Strategy):
     """Workers learn from a data stream and drop the samples that they cannot keep up with.
 
         h_i <- g_i(w_i);   `rounds` times   h_i <- sum_j A_ij h_j        with neighbors: D-SGD
@@ -114,7 +115,7 @@ class Streams(AccumulationOptions, Strategy):
         if self.average_iterates and self.accelerated:
             raise StrategyError("streams: accelerated=true returns an average of its own; leave out average_iterates")
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,

@@ -45,6 +45,7 @@ from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_sw
 from geartrain.simulator.cluster.spec import Matrix
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -76,7 +77,7 @@ _SHUTDOWN_TAG = 1
 
 
 @dataclass(frozen=True, kw_only=True)
-class SwitchML(AccumulationOptions, Strategy):
+class SwitchML(CostBasedChoice, AccumulationOptions, Strategy):
     """Gradients are summed in the switch.
 
         g <- (sum_i round(f weight_i g_i)) / f,   |error| <= n / (2 f),   w <- w - lr * g
@@ -155,7 +156,7 @@ class SwitchML(AccumulationOptions, Strategy):
             return Roles()
         return Roles((ServicePlacement("switch", "switch"),))
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal
 from geartrain.common.errors import StrategyError
 from geartrain.papers.universal_perf.cost import TableWiseStepCost, embedding_table_specs
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -31,7 +32,7 @@ _NO_TABLES_NOTE = "the model has no untied, trainable nn.EmbeddingBag, so table_
 
 
 @dataclass(frozen=True, kw_only=True)
-class TableWise(Strategy):
+class TableWise(CostBasedChoice, Strategy):
     """Places each `nn.EmbeddingBag` on one worker, which looks up its rows for the whole global batch.
 
         forward    all-to-all of indices;  pool the rows;  all-to-all of the pooled vectors
@@ -112,7 +113,7 @@ class TableWise(Strategy):
             loads = [table.weight.numel for table in tables]
         return TableWiseStepCost(workload, tables, self.assign_tables_to_ranks(loads, num_workers), num_workers)
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,

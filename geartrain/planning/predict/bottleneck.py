@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.predict.what_if import get_cluster_value, with_cluster_value
 from geartrain.simulator.cluster.spec import Cluster
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.bottleneck_types import Bottleneck, BottleneckExplanation, SuggestedImprovement
 from geartrain.simulator.prediction.prediction import Prediction
@@ -188,7 +189,7 @@ def single_node_spec(spec: RunSpec) -> RunSpec | None:
     strategy = spec.strategy if devices > 1 else parse("single")
     try:
         smaller = replace(spec, strategy=strategy, ranks=devices, batch=spec.batch * devices // spec.ranks)
-        strategy.resolve_options(spec.workload, smaller.placement(), smaller.batch, spec.compute_model)
+        resolve_with_costs(strategy, spec.workload, smaller.placement(), smaller.batch, spec.compute_model)
     except ConfigurationError:  # e.g. a layout that needs more ranks than one node has
         return None
     return smaller

@@ -10,6 +10,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.rank_memory import MemoryByRank, rank_memory
 from geartrain.simulator.step_cost import Cost
@@ -86,7 +87,7 @@ class CostCache:
     def _compute(
         self, strategy: Strategy, placement: Placement, batch: int, compute_model: ComputeModel
     ) -> EvaluatedStrategy[Strategy]:
-        resolved = strategy.resolve_options(self.workload, placement, batch, compute_model)
+        resolved = resolve_with_costs(strategy, self.workload, placement, batch, compute_model)
         check_batch_size(resolved, placement.num_workers, batch)  # resolving may add data-parallel replicas
         if CostModel.of(resolved).is_analytical or self._simulate is None:
             cost = CostModel.of(resolved).step_cost(self.workload, placement, batch, compute_model)

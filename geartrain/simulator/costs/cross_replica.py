@@ -13,6 +13,7 @@ from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.step_cost import Cost
@@ -97,7 +98,7 @@ def sharded_replicas_step_cost(
         slowest_speed = min(replicas.speed(rank) for rank in replicas.representative_ranks)
         replica_compute = _ReplicaStepComputeModel(compute_model, inner.step_time * slowest_speed)
         shards = workload_of_local_shards(model, stage)
-        resolved = replicate.resolve_options(shards, replicas, batch, replica_compute)
+        resolved = resolve_with_costs(replicate, shards, replicas, batch, replica_compute)
         stage_cost = CostModel.of(resolved).step_cost(shards, replicas, batch, replica_compute)
         outers.append(stage_cost)
         for group in groups:

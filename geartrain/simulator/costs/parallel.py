@@ -6,6 +6,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs.cross_replica import sharded_replicas_step_cost
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_parallel, resolve_preset
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.graph.framework_profiles import framework_for_layout
 from geartrain.simulator.step_cost import Cost
@@ -23,7 +24,7 @@ class ParallelPresetCostModel(CostModel):
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        resolved = resolve_preset(self.strategy, workload, placement, batch, compute_model)
         return CostModel.of(resolved.parallel(placement.num_workers)).step_cost(
             workload, placement, batch, compute_model
         )
@@ -44,7 +45,7 @@ class ParallelCostModel(CostModel):
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         strategy = self.strategy
-        layout = strategy.resolve_options(workload, placement, batch, compute_model).layout(placement.num_workers)
+        layout = resolve_parallel(strategy, workload, placement, batch, compute_model).layout(placement.num_workers)
         if strategy.replicate:
             return sharded_replicas_step_cost(
                 strategy.replicate, workload, layout, placement, batch, compute_model, strategy.framework

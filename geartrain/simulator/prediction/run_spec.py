@@ -12,6 +12,7 @@ from geartrain.common.options import Option
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.costs.terms import local_batch_sizes, set_node_speeds
 from geartrain.simulator.graph.framework_overhead import with_framework_timing
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework
@@ -84,7 +85,7 @@ class RunSpec:
     def resolve_strategy(self, placement: Placement, compute_model: ComputeModel) -> Strategy:
         """Return `strategy_for_framework` with its model- and cluster-dependent options resolved."""
         strategy = self.strategy_for_framework(placement, compute_model)
-        return strategy.resolve_options(self.workload, placement, self.batch, compute_model)
+        return resolve_with_costs(strategy, self.workload, placement, self.batch, compute_model)
 
     def strategy_for_framework(self, placement: Placement, compute_model: ComputeModel) -> Strategy:
         """Return the strategy as the framework runs it. Its model- and cluster-dependent options may be unresolved.
@@ -95,7 +96,7 @@ class RunSpec:
         strategy = self.strategy
         args = (self.workload, placement, self.batch, compute_model)
         if strategy.framework is None and not self.framework_profile.is_eager:
-            strategy = self._as_parallel_layout(strategy.resolve_options(*args))
+            strategy = self._as_parallel_layout(resolve_with_costs(strategy, *args))
         if self.framework and strategy.framework is not None:
             strategy = replace(cast(Parallel, strategy), framework=self.framework)
         return strategy

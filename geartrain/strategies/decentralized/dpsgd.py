@@ -43,9 +43,9 @@ from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.comm.collectives.surviving_ranks import average_over_survivors
 from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Placement, Workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
+from geartrain.training.core.job_shape import JobShape
 from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.strategy import OnResize, Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Proportion
@@ -168,17 +168,9 @@ class DPSGD(CheckpointingStrategy):
     def steps_per_period(self) -> int:
         return math.lcm(self.period, self.consensus_every or 1)
 
-    def resolve_options(
-        self,
-        workload: Workload | None,
-        placement: Placement,
-        batch: int,
-        compute_model: ComputeModel = DEFAULT_COMPUTE,
-        task: Task | None = None,
-    ) -> Strategy:
+    def resolve_options(self, job: JobShape) -> Strategy:
         if self.graph not in GRAPH_NAMES:  # report a graph of the wrong size before any rank starts
-            nodes = placement.nodes[: placement.num_workers]
-            load_mixing(self.graph, len(assign_replica_groups(nodes, hierarchical=self.hierarchical)))
+            load_mixing(self.graph, len(assign_replica_groups(job.nodes, hierarchical=self.hierarchical)))
         return self
 
     def bind(self, ctx: Context, task: Task) -> TaskWorker:

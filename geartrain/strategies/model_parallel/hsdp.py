@@ -8,15 +8,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.training.core.job_shape import JobShape
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    pass
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,16 +46,8 @@ class HSDP(FSDP):
     def __post_init__(self) -> None:
         ParallelPreset.__post_init__(self)  # unlike in FSDP, dp_shard may be 1: a node may have a single device
 
-    def resolve_options(
-        self,
-        workload: Workload | None,
-        placement: Placement,
-        batch: int,
-        compute_model: ComputeModel = DEFAULT_COMPUTE,
-        task: Task | None = None,
-    ) -> ParallelPreset:
-        resolved = self._with_intra_node_sharding(placement.nodes[: placement.num_workers])
-        return FSDP.resolve_options(resolved, workload, placement, batch, compute_model)
+    def resolve_options(self, job: JobShape) -> ParallelPreset:
+        return FSDP.resolve_options(self._with_intra_node_sharding(job.nodes), job)
 
     def parallel_on_nodes(self, nodes: Sequence[int]) -> Parallel:
         return self._with_intra_node_sharding(nodes).parallel(len(nodes))

@@ -6,17 +6,15 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
 from geartrain.training.core.framework import FrameworkSpec
+from geartrain.training.core.job_shape import JobShape
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    pass
 
 _MEGATRON_LM = FrameworkSpec("megatron")
 
@@ -81,22 +79,13 @@ class Megatron(PipelineOptions, ParallelPreset):
             "vocab_parallel": self.vocab_parallel and self.tp > 1,
         }
 
-    def resolve_options(
-        self,
-        workload: Workload | None,
-        placement: Placement,
-        batch: int,
-        compute_model: ComputeModel = DEFAULT_COMPUTE,
-        task: Task | None = None,
-    ) -> Megatron:
-        workers = placement.num_workers
-        _, num_replicas = self.data_shard(0, workers)
+    def resolve_options(self, job: JobShape) -> ParallelPreset:
+        _, num_replicas = self.data_shard(0, job.num_workers)
         per_pass = num_replicas * self.microbatch_size
-        if batch % per_pass and not self.num_microbatches:
+        if job.batch % per_pass and not self.num_microbatches:
             raise StrategyError(
-                f"megatron: a global batch of {batch} does not divide into micro-batches of {self.microbatch_size} "
+                f"megatron: a global batch of {job.batch} does not divide into micro-batches of {self.microbatch_size} "
                 f"sample(s) on each data-parallel rank; give a multiple of {per_pass}"
             )
-        resolved = replace(self, num_microbatches=self.num_microbatches or batch // per_pass)
-        parallel = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model)
-        return replace(resolved, split_points=parallel.split_points or None)
+        resolved = replace(self, num_microbatches=self.num_microbatches or job.batch // per_pass)
+        return ParallelPreset.resolve_options(resolved, job)

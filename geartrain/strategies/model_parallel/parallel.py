@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
@@ -11,12 +10,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from geartrain.common.errors import StrategyError
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.graph.framework_profiles import load_framework
-from geartrain.simulator.graph.pipeline_partition import balanced_split_points
-from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout.options import (
     expand_mesh_sub_axes,
     factorize_mesh_axis,
@@ -37,6 +30,7 @@ from geartrain.strategies.options import (
     TensorParallelOptions,
 )
 from geartrain.training.core.framework import EAGER, FrameworkSpec
+from geartrain.training.core.job_shape import JobShape
 from geartrain.training.core.strategy import (
     OnResize,
     Paper,
@@ -191,7 +185,6 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             parsed = import_module("geartrain.strategies").parse(unnest_options(replicate))
             object.__setattr__(self, "replicate", parsed)
         super().__post_init__()
-        load_framework(self.framework)  # validates
         check_virtual_stages(self.schedule, self.virtual_stages)
         if self.tp == 1 and (self.sequence_parallel or self.vocab_parallel):
             raise StrategyError("sequence_parallel and vocab_parallel split over the tp axis; give tp=2 or more")
@@ -263,21 +256,11 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             return self.layout(num_workers).pp > 1
         return self.num_microbatches > 1
 
-    def resolve_options(
-        self,
-        workload: Workload | None,
-        placement: Placement,
-        batch: int,
-        compute_model: ComputeModel = DEFAULT_COMPUTE,
-        task: Task | None = None,
-    ) -> Parallel:
-        layout = self.layout(placement.num_workers)
+    def resolve_options(self, job: JobShape) -> Parallel:
         resolved = self
-        if workload is not None and workload.tp_pairs and not self.overrides:
-            self._check_tensor_parallel_degree(workload, placement.num_workers)
-        samples = cost_terms.local_batch_sizes(placement, batch, self.data_shard)
+        samples = job.local_batch_sizes(self.data_shard)
         if self.pp > 1 and self.num_microbatches is None:
-            limit = limit_microbatches(_MICROBATCHES_PER_STAGE * self.pp, samples, task)
+            limit = limit_microbatches(_MICROBATCHES_PER_STAGE * self.pp, samples, job.task)
             count = choose_num_microbatches(self.schedule, self.pp, samples, limit)
             resolved = replace(resolved, num_microbatches=count)
         if resolved.num_microbatches is not None and min(samples) < resolved.num_microbatches:
@@ -285,24 +268,8 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
                 f"num_microbatches={resolved.num_microbatches} exceeds the {min(samples)} sample(s) of a data-parallel "
                 "rank.\n  give a larger batch, or fewer micro-batches"
             )
-        if self.pp > 1 and not self.split_points and workload is not None:
-            chunks = self.pp * self.virtual_stages
-            device = placement.device(0)
-            points = balanced_split_points(workload, layout, chunks, device, compute_model, self.framework)
-            resolved = replace(resolved, split_points=points)
-        resolved.roles(placement.num_workers)  # validates the resolved layout
+        resolved.roles(job.num_workers)  # validates the resolved layout
         return resolved
-
-    def _check_tensor_parallel_degree(self, workload: Workload, num_workers: int) -> None:
-        """Reject a tensor-parallel degree that cannot shard any column- and row-parallel pair of linear layers.
-
-        With sequence parallelism, it must be able to shard all such pairs.
-        """
-        slices = [pair.num_slices for pair in workload.tp_pairs]
-        shards_no_pair = all(count % self.tp for count in slices)
-        if self.sequence_parallel or shards_no_pair:
-            limit = (math.gcd(*slices), f"key/value heads or features of {workload.name}")
-            check_parallel_degrees(self.degrees(num_workers), num_workers, {"tp": limit})
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.

@@ -5,20 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
-from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages, limit_microbatches
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
+from geartrain.training.core.job_shape import JobShape
 from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    pass
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,13 +81,13 @@ class Pipeline(PipelineOptions, ParallelPreset):
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         if num_workers == 1:
             return {"num_microbatches": 1}
-        stages = self._num_stages(num_workers, max_stages=num_workers)
+        stages = self.num_stages(num_workers, max_stages=num_workers)
         options: dict[str, Any] = {"pp": stages, "dp_shard": 0 if self.fsdp else 1}
         if stages == 1:  # `Parallel` accepts a schedule only for a pipeline
             options.update(schedule="1f1b", virtual_stages=1)
         return options
 
-    def _num_stages(self, num_workers: int, max_stages: int) -> int:
+    def num_stages(self, num_workers: int, max_stages: int) -> int:
         """Return the number of stages that the options imply, or else the most that divide the workers."""
         if self.pp:
             return self.pp
@@ -103,24 +99,11 @@ class Pipeline(PipelineOptions, ParallelPreset):
                 return stages
         return 1
 
-    def resolve_options(
-        self,
-        workload: Workload | None,
-        placement: Placement,
-        batch: int,
-        compute_model: ComputeModel = DEFAULT_COMPUTE,
-        task: Task | None = None,
-    ) -> Pipeline:
-        workers = placement.num_workers
-        if workers == 1:
+    def resolve_options(self, job: JobShape) -> ParallelPreset:
+        if job.num_workers == 1:
             return self
-        max_stages = workers
-        if workload is not None:
-            max_stages = len(with_sequential_blocks(workload).blocks) // self.virtual_stages
-        resolved = replace(self, pp=self._num_stages(workers, max_stages))
-        samples = cost_terms.local_batch_sizes(placement, batch, resolved.data_shard)
-        limit = limit_microbatches(self.num_microbatches, samples, task)
+        resolved = replace(self, pp=self.num_stages(job.num_workers, max_stages=job.num_workers))
+        samples = job.local_batch_sizes(resolved.data_shard)
+        limit = limit_microbatches(self.num_microbatches, samples, job.task)
         count = choose_num_microbatches(self.schedule, resolved.pp, samples, limit)
-        resolved = replace(resolved, num_microbatches=count)
-        parallel = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model)
-        return replace(resolved, split_points=parallel.split_points or None)
+        return ParallelPreset.resolve_options(replace(resolved, num_microbatches=count), job)

@@ -8,11 +8,9 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Parallel
 from geartrain.strategies.options import PrefetchOptions
+from geartrain.training.core.job_shape import JobShape
 from geartrain.training.core.strategy import Roles
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, option_types
 
@@ -85,15 +83,8 @@ class ParallelPreset(LayoutStrategy):
     def may_use_microbatches(self, num_workers: int) -> bool:
         return self.parallel(num_workers).may_use_microbatches(num_workers)
 
-    def resolve_options(
-        self,
-        workload: Workload | None,
-        placement: Placement,
-        batch: int,
-        compute_model: ComputeModel = DEFAULT_COMPUTE,
-        task: Task | None = None,
-    ) -> ParallelPreset:
-        self.parallel(placement.num_workers).resolve_options(workload, placement, batch, compute_model)  # validates
+    def resolve_options(self, job: JobShape) -> ParallelPreset:
+        self.parallel(job.num_workers).resolve_options(job)  # validates
         return self
 
     def check_task(self, task: Task, num_workers: int) -> None:

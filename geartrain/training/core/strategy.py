@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option, Placeholder
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.framework import FrameworkSpec, parse_framework
+from geartrain.training.core.job_shape import JobShape
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy_format import format_strategy
@@ -259,22 +257,14 @@ class Strategy(ABC):
         """Return whether a worker may run the forward pass several times in a step, each on a part of its batch."""
         return self.num_microbatches != 1
 
-    def resolve_options(
-        self,
-        workload: Workload | None,
-        placement: Placement,
-        batch: int,
-        compute_model: ComputeModel = DEFAULT_COMPUTE,
-        task: Task | None = None,
-    ) -> Strategy:
-        """Return the strategy with its model- and cluster-dependent options resolved, or `self` if it has none.
+    def resolve_options(self, job: JobShape) -> Strategy:
+        """Return the strategy with the options resolved that depend on the job, or `self` if it has none.
 
-        Called once before the ranks start, so that all of them bind the same strategy.
+        Called before the ranks start, so that all of them bind the same strategy. Resolving the result again must not
+        change it. Choices that need a cost model, such as pipeline stages of equal time, are left to the simulator.
 
-        Args:
-            workload: Description of one training step, or None if unknown.
-            placement, batch, compute_model: See `cost`.
-            task: The task to train, for options that depend on its data. None in a prediction.
+        Raises:
+            StrategyError: If the options do not fit the job.
         """
         return self
 

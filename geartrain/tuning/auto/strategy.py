@@ -17,6 +17,7 @@ from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -41,7 +42,7 @@ _UNEQUAL_STEP_TIMES = 1.25
 
 
 @dataclass(frozen=True, kw_only=True)
-class Auto(Strategy):
+class Auto(CostBasedChoice, Strategy):
     """Chooses the strategy and the batch shares, from the speed of the links and of each host.
 
         time to the target = predicted step time * steps needed         for each combination that the task can run
@@ -91,7 +92,7 @@ class Auto(Strategy):
     def can_use_quorum(self) -> bool:
         return True
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,
@@ -123,7 +124,7 @@ class Auto(Strategy):
     def bind(self, ctx: Context, task: Task) -> TaskWorker:
         raise StrategyError(
             "auto has not chosen a strategy yet.\n"
-            "  bind the result of resolve_options(workload, placement, batch), or use geartrain.train"
+            "  bind the result of choose_options(workload, placement, batch), or use geartrain.train"
         )
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
@@ -159,7 +160,7 @@ class AutoCostModel(CostModel):
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        resolved = self.strategy.choose_options(workload, placement, batch, compute_model)
         return CostModel.of(resolved).step_cost(workload, placement, batch, compute_model)
 
 

@@ -19,6 +19,7 @@ from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import needs_workload, resolve_with_costs
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
 from geartrain.simulator.prediction.simulated_cost import traffic_per_step
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -223,7 +224,7 @@ class ConformanceSuite:
         placement = self._placement(strategy, self.workers)
         period = strategy.steps_per_period
         cost_args = (self._traced_workload, placement, self.batch)
-        predicted = CostModel.of(strategy.resolve_options(*cost_args)).step_cost(*cost_args).sent
+        predicted = CostModel.of(resolve_with_costs(strategy, *cost_args)).step_cost(*cost_args).sent
         record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * period)
         measured = traffic_per_step(record, warmup=period, steps=period)
         for rank, (sent, expected) in enumerate(zip(measured, predicted, strict=True)):
@@ -316,8 +317,8 @@ class ConformanceSuite:
         checkpoints: CheckpointConfig | None = None,
     ) -> RunRecord:
         placement = self._placement(strategy, workers)
-        if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise there is no need to trace
-            strategy = strategy.resolve_options(self._traced_workload, placement, self.batch, task=task)
+        workload = self._traced_workload if needs_workload(strategy) else None  # tracing is slow
+        strategy = resolve_with_costs(strategy, workload, placement, self.batch, task=task)
         trainer = Trainer(
             strategy=strategy,
             task=task,

@@ -13,6 +13,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.costs.cache import CostCache
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.rank_memory import most_memory_constrained_rank
 from geartrain.simulator.step_cost import Cost
@@ -34,7 +35,7 @@ _MAX_PIPELINE_STAGES = 32
 
 
 @dataclass(frozen=True, kw_only=True)
-class LayoutSearch(PrecisionOptions, Strategy):
+class LayoutSearch(CostBasedChoice, PrecisionOptions, Strategy):
     """A strategy that resolves to the fastest `Parallel` layout that its search finds within a memory limit.
 
     `plan` runs the searches of the entry point group "geartrain.searches" after its own search of uniform layouts.
@@ -120,7 +121,7 @@ class LayoutSearch(PrecisionOptions, Strategy):
             available_bytes=limit,
         )
 
-    def resolve_options(
+    def choose_options(
         self,
         workload: Workload | None,
         placement: Placement,
@@ -138,7 +139,7 @@ class LayoutSearch(PrecisionOptions, Strategy):
     def bind(self, ctx: Context, task: Task) -> Worker:
         raise StrategyError(
             f"{self.name} has not chosen a layout yet.\n"
-            "  bind the result of resolve_options(workload, placement, batch), or use geartrain.train"
+            "  bind the result of choose_options(workload, placement, batch), or use geartrain.train"
         )
 
 
@@ -151,7 +152,7 @@ class LayoutSearchCostModel(CostModel):
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        resolved = self.strategy.resolve_options(workload, placement, batch, compute_model)
+        resolved = self.strategy.choose_options(workload, placement, batch, compute_model)
         return CostModel.of(resolved).step_cost(workload, placement, batch, compute_model)
 
 

@@ -11,6 +11,7 @@ from typing import cast
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
+from geartrain.simulator.costs.resolution import resolve_parallel
 from geartrain.simulator.graph.pipeline_partition import balanced_split_points
 from geartrain.simulator.memory import usable_memory
 from geartrain.strategies.model_parallel.parallel import Parallel
@@ -59,7 +60,7 @@ class LayoutEvaluator:
 
     def resolve_strategy_options(self, strategy: Parallel) -> Parallel:
         """Return `strategy` with all options resolved. Raises `StrategyError` if it does not suit the model."""
-        return strategy.resolve_options(self.workload, self.placement, self.batch, self.compute_model)
+        return resolve_parallel(strategy, self.workload, self.placement, self.batch, self.compute_model)
 
     def evaluate(self, strategy: Parallel) -> EvaluatedLayout:
         """Return the step time and memory of `strategy`, and record it as a candidate of the layout search."""

@@ -20,6 +20,7 @@ from geartrain.papers.dt_fm.placement_cost import (
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from tests.conformance.harness import StepRunner, run
@@ -105,7 +106,7 @@ def test_reference_costs_of_the_published_scenarios(scenario, gigabits_in_code, 
 
 
 def simulated_seconds(strategy, workload, placement, batch):
-    main = StepRunner(strategy.resolve_options(workload, placement, batch), TimingOnlyTask(workload), 1, batch)
+    main = StepRunner(resolve_with_costs(strategy, workload, placement, batch), TimingOnlyTask(workload), 1, batch)
     logs = run(SimulatedEngine(DEFAULT_COMPUTE), main, placement.num_workers, meta=True, cluster=placement.cluster).logs
     return max(log.steps[0].end for log in logs)
 

@@ -15,6 +15,7 @@ from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -348,7 +349,7 @@ def test_default_is_within_five_percent_of_exhaustive_search(cluster):
 def test_default_speeds_are_unequal(workers, batch):
     """On this network, one large micro-batch would be faster."""
     placement = Placement(load_cluster("ethernet-1g"), workers)
-    resolved = gt.Gear().resolve_options(task_workload(MLPTask()), placement, batch)
+    resolved = resolve_with_costs(gt.Gear(), task_workload(MLPTask()), placement, batch)
     assert resolved.speeds in ("1-2", "1-4", "1-8")
 
 
@@ -389,7 +390,7 @@ def partly_frozen_task(pattern):
 )
 def test_every_gear_gets_trainable_weights(pattern, options, expected):
     placement = Placement(load_cluster("ethernet-100g"), 4)
-    resolved = gt.Gear(**options).resolve_options(task_workload(partly_frozen_task(pattern)), placement, 64, SLOW)
+    resolved = resolve_with_costs(gt.Gear(**options), task_workload(partly_frozen_task(pattern)), placement, 64, SLOW)
     bounds = [0, *map(int, resolved.split_points.split("+")), len(pattern)]
     for (start, stop), speed in zip(pairwise(bounds), resolved.speeds.split("-"), strict=True):
         assert speed == "0" or set(pattern[start:stop]) != {"f"}
@@ -401,8 +402,8 @@ def test_gear_without_trainable_weights_is_refused_unless_its_speed_is_zero(patt
     task = partly_frozen_task(pattern)
     arguments = (task_workload(task), Placement(CLUSTER, 2), BATCH)
     with pytest.raises(StrategyError):
-        parse(text).resolve_options(*arguments)
-    assert replace(parse(text), speeds="0-2").resolve_options(*arguments).split_points
+        resolve_with_costs(parse(text), *arguments)
+    assert resolve_with_costs(replace(parse(text), speeds="0-2"), *arguments).split_points
 
 
 def test_worker_refuses_a_frozen_gear_that_no_trace_has_shown():
@@ -412,7 +413,7 @@ def test_worker_refuses_a_frozen_gear_that_no_trace_has_shown():
 
 def test_note_says_if_the_batch_limits_the_speeds():
     arguments = (task_workload(MLPTask()), Placement(load_cluster("ethernet-1g"), 2))
-    strategy = gt.Gear(split_points=gt.Gear().resolve_options(*arguments, 2).split_points)
+    strategy = gt.Gear(split_points=resolve_with_costs(gt.Gear(), *arguments, 2).split_points)
     (unlimited,) = CostModel.of(strategy).step_cost(*arguments, 2).notes
     (limited,) = CostModel.of(strategy).step_cost(*arguments, 1).notes
     assert limited.startswith(unlimited)
@@ -426,9 +427,9 @@ def test_default_without_a_trace_has_unequal_speeds():
 
 def test_planning_keeps_given_options_and_round_trips():
     arguments = (task_workload(DEEP), Placement(fast_cluster(), 5), 256, SLOW)
-    resolved = parse("gear:speeds=1-4").resolve_options(*arguments)
+    resolved = resolve_with_costs(parse("gear:speeds=1-4"), *arguments)
     assert str(resolved) == "gear:split_points=part1,speeds=1-4,workers=4-1"
-    assert parse(str(resolved)).resolve_options(*arguments) == resolved
+    assert resolve_with_costs(parse(str(resolved)), *arguments) == resolved
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import torch
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from tests.conformance.harness import CLUSTER, sent_per_step
 from tests.graphs import SIMULATED
 from tests.sparse_tasks import random_sparse_data, simulate_steps, tiny_linear_task, trained_weight
@@ -70,11 +71,11 @@ def test_default_grid_is_the_fastest_in_simulation(width, best_replicas):
     placement = Placement(CLUSTER, 4)
     seconds = {}
     for replicas in (1, 2, 4):
-        strategy = gt.HybridSGD(replicas=replicas).resolve_options(None, placement, 512, task=task)
+        strategy = resolve_with_costs(gt.HybridSGD(replicas=replicas), None, placement, 512, task=task)
         seconds[replicas] = gt.train(task, strategy=strategy, workers=4, steps=2, **SIMULATED).timing.step_time
         assert strategy.estimate_step_seconds(task.problem, placement, 512) == pytest.approx(seconds[replicas], rel=0.1)
         assert replicas > 1 or 1 < strategy.unroll < 512
-    chosen = gt.HybridSGD().resolve_options(None, placement, 512, task=task)
+    chosen = resolve_with_costs(gt.HybridSGD(), None, placement, 512, task=task)
     assert chosen.replicas == min(seconds, key=seconds.get) == best_replicas
 
 
@@ -85,7 +86,9 @@ def test_best_grid_is_two_dimensional_and_gains_with_scale():
     speedups = []
     for workers in (16, 64):
         setting = (Placement(CLUSTER, workers), 4096)
-        best, s_step = (gt.HybridSGD(replicas=count).resolve_options(None, *setting, task=task) for count in (None, 1))
+        best, s_step = (
+            resolve_with_costs(gt.HybridSGD(replicas=count), None, *setting, task=task) for count in (None, 1)
+        )
         assert 1 < best.replicas < workers
         seconds = [strategy.estimate_step_seconds(task.problem, *setting) for strategy in (s_step, best)]
         speedups.append(seconds[0] / seconds[1])

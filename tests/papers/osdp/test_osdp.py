@@ -13,6 +13,7 @@ import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
@@ -82,7 +83,7 @@ def test_splitting_shrinks_the_largest_gather_and_is_used_if_nothing_else_fits()
         largest[slices] = max(op.nbytes for op in log.ops if op.posted < log.steps[0].end)
     assert largest[4] / largest[1] == pytest.approx(1 / 4, rel=0.02)
     arguments = task_workload(task), PLACEMENT, 4
-    assert gt.OSDP(memory_limit=peak_bytes("fsdp", *arguments) - 1).resolve_options(*arguments).weight_slices == 4
+    assert resolve_with_costs(gt.OSDP(memory_limit=peak_bytes("fsdp", *arguments) - 1), *arguments).weight_slices == 4
 
 
 def test_splitting_handles_transposed_and_tied_weights():

@@ -12,6 +12,7 @@ from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
@@ -52,21 +53,21 @@ def mixed_layout(name):
     arguments = workload, nodes_of(2), 8
     if name == "dt_fm":
         high_bandwidth_pairs = [[1e8 if i + j == 3 else 1e5 for j in range(4)] for i in range(4)]
-        layout = gt.DTFM(pp=2).resolve_options(workload, linked_by(high_bandwidth_pairs), 8)
+        layout = resolve_with_costs(gt.DTFM(pp=2), workload, linked_by(high_bandwidth_pairs), 8)
         assert layout.rank_order
     elif name == "paro":
         limit = peak_bytes("hsdp:num_microbatches=2", *arguments) - 1
-        layout = gt.PaRO(memory_limit=limit, num_microbatches=2).resolve_options(*arguments)
+        layout = resolve_with_costs(gt.PaRO(memory_limit=limit, num_microbatches=2), *arguments)
         assert layout.param_shard != layout.optim_shard
     elif name == "osdp":
         limit = (peak_bytes("fsdp", *arguments) + peak_bytes("ddp", *arguments)) // 2
-        layout = gt.OSDP(memory_limit=limit, weight_slices=2).resolve_options(*arguments)
+        layout = resolve_with_costs(gt.OSDP(memory_limit=limit, weight_slices=2), *arguments)
         assert layout.overrides
     else:
         options = {"pp": 1, "num_microbatches": 1, "extended": False}
         roomy = gt.Galvatron(**options).search(*arguments).peak_bytes
         limits = (roomy * percent // 100 for percent in range(99, 50, -2))
-        layouts = (gt.Galvatron(memory_limit=limit, **options).resolve_options(*arguments) for limit in limits)
+        layouts = (resolve_with_costs(gt.Galvatron(memory_limit=limit, **options), *arguments) for limit in limits)
         layout = next(
             item for item in layouts if len({item.layout(4).plan_for(f"model.layers.{i}") for i in range(4)}) > 1
         )
@@ -100,7 +101,7 @@ def test_dt_fm_runs_a_pipeline_in_rounds_if_its_buffers_do_not_fit():
     recipe, workload = small_llama()
     arguments = workload, nodes_of(2), 8
     limit = peak_bytes("parallel:pp=2,dp_shard=2,num_microbatches=4,activation_checkpoint=full", *arguments) - 1
-    layout = gt.DTFM(pp=2, memory_limit=limit).resolve_options(*arguments)
+    layout = resolve_with_costs(gt.DTFM(pp=2, memory_limit=limit), *arguments)
     assert layout.pipeline_rounds == 2
     recipe.check(layout, 4)
 
@@ -109,7 +110,7 @@ def test_dt_fm_runs_a_pipeline_in_rounds_if_its_buffers_do_not_fit():
 def test_searches_avoid_microbatch_counts_that_pytorch_rejects():
     recipe, workload = small_llama(batch=5)
     arguments = workload, nodes_of(2, workers=2), 5
-    recipe.check(gt.DTFM(pp=2).resolve_options(*arguments), 2)
+    recipe.check(resolve_with_costs(gt.DTFM(pp=2), *arguments), 2)
     with pytest.raises(StrategyError, match="give num_microbatches=6"):
         CostModel.of(gt.Parallel(pp=2, schedule="zero_bubble", num_microbatches=5)).step_cost(*arguments)
 

@@ -30,6 +30,7 @@ from geartrain.simulator.cluster.files import load_cluster, parse_cluster
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -469,7 +470,7 @@ def test_one_stage_is_as_fast_as_ddp():
 
 def test_searched_number_of_microbatches_is_the_fastest():
     arguments = (get_workload("resnet18"), Placement(CLUSTER, 2), 128)
-    planned = parse("spp:pp=2").resolve_options(*arguments)
+    planned = resolve_with_costs(parse("spp:pp=2"), *arguments)
     seconds = {
         count: CostModel.of(SPP(plan=planned.plan, num_microbatches=count)).step_cost(*arguments).step_time
         for count in (1, 2, 4, 8, 16, 32)
@@ -478,7 +479,7 @@ def test_searched_number_of_microbatches_is_the_fastest():
 
 
 def test_explicit_order_determines_stage_count():
-    strategy = parse("spp:order=F2B2/FBFB").resolve_options(task_workload(DeepMLPTask()), Placement(CLUSTER, 3), 8)
+    strategy = resolve_with_costs(parse("spp:order=F2B2/FBFB"), task_workload(DeepMLPTask()), Placement(CLUSTER, 3), 8)
     assert len(parse_stage_plan(strategy.plan).stages) == 2 and strategy.order == "F2B2/FBFB"
     assert strategy.num_microbatches == 2
 
@@ -506,11 +507,11 @@ def test_memory_holds_only_the_stage():
 
 @pytest.mark.extended
 def test_transformer_plan_round_trips_and_is_stable():
-    strategy = SPP(pp=3, num_microbatches=8).resolve_options(
-        task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16
+    strategy = resolve_with_costs(
+        SPP(pp=3, num_microbatches=8), task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16
     )
     assert len(strategy.plan.split("/")) == 3 and parse(str(strategy)) == strategy
-    assert strategy.resolve_options(task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16) == strategy
+    assert resolve_with_costs(strategy, task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16) == strategy
 
 
 @pytest.mark.extended
@@ -520,9 +521,9 @@ def test_planned_pipeline_crosses_slow_links_once():
     workload = traced()
     strategy = SPP(pp=4, num_microbatches=8)
     blind = SPP(pp=4, num_microbatches=8, device_order="given")
-    stages = parse_stage_plan(strategy.resolve_options(workload, placement, 128).plan).stages
+    stages = parse_stage_plan(resolve_with_costs(strategy, workload, placement, 128).plan).stages
     assert sum(a.ranks[0] % 2 != b.ranks[0] % 2 for a, b in itertools.pairwise(stages)) == 1
-    assert blind.resolve_options(workload, placement, 128).plan == "1@0/1@1/1@2/1@3"
+    assert resolve_with_costs(blind, workload, placement, 128).plan == "1@0/1@1/1@2/1@3"
     form, simulated = (
         [seconds(one, placement) for one in (blind, strategy)] for seconds in (predicted_time, simulated_time)
     )
@@ -565,7 +566,7 @@ def test_nonfinite_loss_stops_all_stages_in_same_step(text, workers):
 
     task = with_infinite_target(DeepMLPTask(), 0)
     placement = Placement(CLUSTER, workers)
-    strategy = parse(text).resolve_options(task_workload(task), placement, 16)
+    strategy = resolve_with_costs(parse(text), task_workload(task), placement, 16)
     training = Trainer(strategy=strategy, task=task, steps=3, batch=16, seed=3)
     ENGINE.run(main, CLUSTER, workers=workers)
     assert ends == dict.fromkeys(range(workers), step)
@@ -613,12 +614,12 @@ def test_conflicting_options_raise(text, expected_text):
 )
 def test_invalid_plans_raise(text, workers, batch, expected_text):
     with pytest.raises(StrategyError, match=expected_text):
-        parse(text).resolve_options(task_workload(DeepMLPTask()), Placement(CLUSTER, workers), batch)
+        resolve_with_costs(parse(text), task_workload(DeepMLPTask()), Placement(CLUSTER, workers), batch)
 
 
 def test_non_sequential_models_raise():
     with pytest.raises(StrategyError, match="cannot split"):
-        SPP().resolve_options(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
+        resolve_with_costs(SPP(), task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
     with pytest.raises(GeartrainError, match="split_points"):
         ENGINE.run(StepRunner(SPP(plan="3@0/3@1"), DeepMLPTask(), 1, 8), CLUSTER, workers=2)
 
@@ -632,7 +633,7 @@ def test_non_sequential_models_raise():
 
 def test_two_stage_plan_for_resnet50_is_the_fastest_of_all_split_points():
     arguments = (get_workload("resnet50"), Placement(load_cluster("ethernet-10g"), 2), 64)
-    planned = parse("spp:pp=2").resolve_options(*arguments)
+    planned = resolve_with_costs(parse("spp:pp=2"), *arguments)
     num_blocks = parse_stage_plan(planned.plan).num_blocks
     splits = [parse(f"spp:plan={cut}@0/{num_blocks - cut}@1") for cut in range(1, num_blocks)]
     assert CostModel.of(planned).step_cost(*arguments).step_time <= 1.02 * min(
@@ -647,5 +648,5 @@ def test_leading_flatten_is_never_planned_as_a_stage():
         loss=lambda model, batch: model(batch[0]).mean(),
         optimizer=lambda model: torch.optim.SGD(model.parameters()),
     )
-    planned = parse("spp:pp=2").resolve_options(task_workload(task), Placement(load_cluster("ethernet-1g"), 2), 64)
+    planned = resolve_with_costs(parse("spp:pp=2"), task_workload(task), Placement(load_cluster("ethernet-1g"), 2), 64)
     assert planned.split_points == "2"

@@ -11,6 +11,7 @@ from geartrain.planning.search_space import initial_search_strategies
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -48,7 +49,7 @@ def test_simulated_bytes_match_formulas(name, local_batch, features, conv_parame
     workload = get_workload(name)
     strategy = gt.Stanza(dense_workers=1)
     batch = 7 * local_batch
-    strategy = strategy.resolve_options(workload, Placement(CLUSTER, 8), batch)
+    strategy = resolve_with_costs(strategy, workload, Placement(CLUSTER, 8), batch)
     record = ENGINE.run(StepRunner(strategy, TimingOnlyTask(workload), 2, batch), CLUSTER, workers=8, meta=True)
     activations = 4 * local_batch * features
     ring = 4 * conv_parameters * 2 * 6 / 7
@@ -83,7 +84,7 @@ def test_unsuitable_models_and_worker_counts_raise():
         lambda: nn.Sequential(nn.Unflatten(1, (6, 1)), nn.Conv1d(6, 6, 1), nn.Conv1d(6, 6, 1), nn.Flatten())
     )
     with pytest.raises(StrategyError, match="dense layers"):
-        gt.Stanza().resolve_options(task_workload(recipe.task()), Placement(CLUSTER, 2), 8)
+        resolve_with_costs(gt.Stanza(), task_workload(recipe.task()), Placement(CLUSTER, 2), 8)
     with pytest.raises(StrategyError, match="dense worker"):
         gt.Stanza(dense_workers=2).roles(2)
 

@@ -20,6 +20,7 @@ from geartrain.simulator.cluster import LinkSpec, Star
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -163,17 +164,17 @@ def test_payload_defaults_to_cluster_mtu():
             else LinkSpec(bandwidth="1 Gbit/s", latency="1 us")
         )
         place = Placement(cluster(Star(link=link)), 2, SWITCH)
-        return SwitchML().resolve_options(None, place, 2).payload
+        return resolve_with_costs(SwitchML(), None, place, 2).payload
 
     assert [payload(mtu) for mtu in ("1500 B", "9000 B", "65536 B", None)] == [1456, 8956, 65_488, 8956]
-    assert SwitchML(payload=256).resolve_options(None, Placement(CLUSTER, 2, SWITCH), 2) == SwitchML(payload=256)
+    assert resolve_with_costs(SwitchML(payload=256), None, Placement(CLUSTER, 2, SWITCH), 2) == SwitchML(payload=256)
 
 
 @pytest.mark.parametrize(("text", "payload"), [("switchml", 1456), ("switchml:payload=256B", 256)])
 def test_cost_notes_report_payload_and_mtu(text, payload):
     place = Placement(cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="1 us", mtu="1500 B"))), 2, SWITCH)
     workload = task_workload(IntegerGradTask())
-    notes = CostModel.of(parse(text).resolve_options(workload, place, 2)).step_cost(workload, place, 2).notes
+    notes = CostModel.of(resolve_with_costs(parse(text), workload, place, 2)).step_cost(workload, place, 2).notes
     numbers_by_note = [re.findall(r"\d+", note) for note in notes]
     assert [str(payload), "1500"] in numbers_by_note
 

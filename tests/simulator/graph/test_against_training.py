@@ -15,6 +15,7 @@ from geartrain.common.torch_compat import DispatchMode
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -83,7 +84,7 @@ def communication(strategy, task, ranks):
 def prepare(model, ranks, options, seq_len):
     task, workload = task_and_workload(model, seq_len)
     arguments = workload, Placement(CLUSTER, ranks), BATCH
-    strategy = parse(f"parallel:{options}").resolve_options(*arguments)
+    strategy = resolve_with_costs(parse(f"parallel:{options}"), *arguments)
     return strategy, task, workload, CostModel.of(strategy).step_cost(*arguments)
 
 

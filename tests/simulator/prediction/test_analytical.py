@@ -10,6 +10,7 @@ from geartrain.simulator.cluster.measurements import HostContention, Measurement
 from geartrain.simulator.compute.models import ConstantCompute
 from geartrain.simulator.costs.cache import CostCache
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.prediction.analytical import estimate_step_cost, predict
 from geartrain.simulator.prediction.simulated import simulate
 from geartrain.simulator.step_cost import Traffic
@@ -147,7 +148,7 @@ def test_invalid_spec_raises(changed, error, text):
 def test_cost_is_that_of_the_planned_strategy():
     spec = make_spec("mg_wfbp", cluster=cluster(latency=1e-3))
     placement = spec.placement()
-    planned = spec.strategy.resolve_options(spec.workload, placement, spec.batch, spec.compute_model)
+    planned = resolve_with_costs(spec.strategy, spec.workload, placement, spec.batch, spec.compute_model)
     assert estimate_step_cost(spec, placement) == CostModel.of(planned).step_cost(
         spec.workload, placement, spec.batch, spec.compute_model
     )

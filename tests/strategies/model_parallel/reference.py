@@ -9,6 +9,7 @@ from torch.utils.data import default_collate
 
 import geartrain as gt
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.strategies import parse
 from tests.architectures import ARCHITECTURES
 from tests.conformance.cases import SIMULATED
@@ -51,7 +52,7 @@ class Recipe:
 
     def main(self, strategy, workers, **changes):
         strategy = parse(strategy) if isinstance(strategy, str) else strategy
-        resolved = strategy.resolve_options(None, Placement(CLUSTER, workers), self.batch)
+        resolved = resolve_with_costs(strategy, None, Placement(CLUSTER, workers), self.batch)
         return TrainAndGather(resolved, self.task(**changes), self.steps, self.batch)
 
     def train(self, strategy, workers, **changes):

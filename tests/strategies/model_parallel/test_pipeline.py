@@ -7,6 +7,7 @@ from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.run.run import Run
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -133,7 +134,7 @@ def test_nonfinite_loss_stops_all_stages():
     task, ends = with_infinite_target(DeepMLPTask(), 20), {}
     main = Trainer(strategy=parse("pipeline:pp=2"), task=task, steps=5, batch=12)
     main = Trainer(
-        strategy=main.strategy.resolve_options(task_workload(task), Placement(CLUSTER, 2), 12),
+        strategy=resolve_with_costs(main.strategy, task_workload(task), Placement(CLUSTER, 2), 12),
         task=task,
         steps=5,
         batch=12,

@@ -74,7 +74,7 @@ class SimulatedStageModel(StageModel):
         self._workload = workload
         self._blocks = block_indices_by_chunk(workload, layout.split_points)
         if len(self._blocks) != len(layout.ranks):
-            raise StrategyError("a timing-only run needs split points; bind the result of resolve_options()")
+            raise StrategyError("a timing-only run needs split points; bind the result of choose_options()")
         task = TimingOnlyTask(workload)
         super().__init__(task, task.build_model(0), chunks_by_parameter(workload, self._blocks), layout)
         self._named_parameters = dict(self.model.named_parameters())

@@ -11,6 +11,7 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.strategies import parse
 from geartrain.training.checkpoint.files import latest_checkpoint
 from geartrain.training.checkpoint.manager import CheckpointConfig
@@ -213,7 +214,7 @@ def test_checkpoint_resumes_under_other_layouts(tmp_path):
     task = recipe.task(eval_data=recipe.samples)
     runs = [("fsdp:tp=2", 4), ("pipeline:pp=2,fsdp=true", 4), ("ddp", 2), ("zero1", 3), ("pipeline:tp=2", 4)]
     for steps, (text, workers) in enumerate(runs, start=1):
-        strategy = parse(text).resolve_options(None, Placement(CLUSTER, workers), recipe.batch)
+        strategy = resolve_with_costs(parse(text), None, Placement(CLUSTER, workers), recipe.batch)
         checkpoints = CheckpointConfig(
             folder=tmp_path, every=1, resume=latest_checkpoint(tmp_path) if steps > 1 else None
         )
