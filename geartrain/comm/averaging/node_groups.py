@@ -1,15 +1,11 @@
-"""Grouping of workers by node, and the costs of collectives within and across such groups."""
+"""Grouping of workers by node."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import torch.distributed as dist
 
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.network.transfer_times import native_collective_cost
-from geartrain.simulator.step_cost import Traffic
-from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.context import Context
 
 
@@ -49,24 +45,3 @@ def assign_replica_groups(nodes: Sequence[int], *, hierarchical: bool) -> tuple[
     if hierarchical:
         return tuple(tuple(ranks) for ranks in group_ranks_by_node(nodes))
     return tuple((rank,) for rank in range(len(nodes)))
-
-
-def grouped_collective_cost(
-    kind: str, placement: Placement, workload: Workload, groups: Iterable[Sequence[int]], sent: list[Traffic]
-) -> float:
-    """Return the seconds of a backend collective on all parameters, run concurrently in each group.
-
-    Args:
-        kind: "all_reduce" or "broadcast".
-        groups: Ranks of each group. Single-rank groups cost nothing.
-        sent: Per-rank traffic, incremented in place.
-    """
-    seconds = 0.0
-    for ranks in groups:
-        duration, traffic = native_collective_cost(
-            placement, kind, workload.gradient_bytes, workload.element_size, ranks
-        )
-        seconds = max(seconds, duration)
-        for rank, rank_traffic in zip(ranks, traffic, strict=True):
-            sent[rank] += rank_traffic
-    return seconds

@@ -7,8 +7,7 @@ other nodes. If nodes differ in size, L is the smallest size, and each extra ran
 of its node and receives the result at the end. Summation follows ring order on every engine.
 
 For M bytes that divide evenly, each rank sends 2 (L - 1)/L M within the node in 2 (L - 1) messages, and 2 (N - 1)/N M/L
-between nodes in 2 (N - 1) messages. A node's shared link carries 2 (N - 1)/N M. See
-`geartrain.simulator.network.p2p_collectives.p2p_traffic` for exact counts.
+between nodes in 2 (N - 1) messages. A node's shared link carries 2 (N - 1)/N M.
 
     T = 2 (L - 1) (alpha_in + M/L / B_in) + 2 (N - 1) (alpha + M/N / B)        B: node link bandwidth
 
@@ -26,7 +25,7 @@ from torch import Tensor
 
 from geartrain.comm.collectives import ring
 from geartrain.comm.collectives.p2p import Subgroup, as_subgroup
-from geartrain.simulator.network.p2p_collectives import build_hierarchy
+from geartrain.comm.collectives.topology import build_hierarchy
 
 
 def hierarchical_all_reduce(flat: Tensor, group: dist.ProcessGroup, nodes: Sequence[int]) -> None:

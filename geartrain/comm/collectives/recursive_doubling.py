@@ -11,8 +11,7 @@ Both partners add the same two numbers, and floating-point addition is commutati
 identical on all ranks and engines.
 
 For M bytes, each of the P ranks sends log2 P messages of M bytes in recursive doubling, and 2 M (P - 1)/P bytes in
-2 log2 P messages in halving-doubling. Folding adds two rounds of M bytes, so a ring is faster for large tensors. See
-`geartrain.simulator.network.p2p_collectives.p2p_traffic` for exact counts.
+2 log2 P messages in halving-doubling. Folding adds two rounds of M bytes, so a ring is faster for large tensors.
 
 Use recursive doubling for a few kilobytes, where latency dominates, and halving-doubling for medium sizes.
 """
@@ -26,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.collectives.p2p import Subgroup, as_subgroup
-from geartrain.simulator.network.algorithms import power_of_two_ranks
+from geartrain.comm.collectives.topology import power_of_two_ranks
 from geartrain.training.batch_split import even_split_offsets
 
 

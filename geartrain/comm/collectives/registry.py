@@ -1,6 +1,6 @@
 """The all-reduce algorithms by name: the backend's, and those built from sends and receives.
 
-`geartrain.simulator.network.p2p_collectives.p2p_traffic` gives each algorithm's traffic under the same name.
+The simulator predicts each algorithm's traffic under the same name.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ Rank r ends the reduce-scatter, and begins the all-gather, with chunk r + k. The
 It is 1 in an all-reduce, so that each rank first sends chunk r. Chunk c is summed over the ranks c - k + 1, ...,
 c - k + W in this order, so results are bitwise identical on every engine.
 
-For M bytes, each rank sends M (W - 1)/W bytes in W - 1 messages in either phase. Empty chunks are not sent. See
-`geartrain.simulator.network.p2p_collectives.p2p_traffic` for exact counts.
+For M bytes, each rank sends M (W - 1)/W bytes in W - 1 messages in either phase. Empty chunks are not sent.
 
 Use it for large tensors, since no algorithm sends fewer bytes. For small ones, its 2 (W - 1) latencies dominate.
 

@@ -6,8 +6,7 @@
 
 Rank p adds the sums of p + 1, p + 2, p + 4, ... in this order, on every engine.
 
-For M bytes on W ranks, a reduce or a broadcast takes ceil(log2 W) rounds, and W - 1 messages of M bytes in total. See
-`geartrain.simulator.network.p2p_collectives.p2p_traffic` for each rank's counts.
+For M bytes on W ranks, a reduce or a broadcast takes ceil(log2 W) rounds, and W - 1 messages of M bytes in total.
 
 Use it for small tensors and for collectives with a root. Its all-reduce has twice the latency of recursive doubling,
 but sends 2 (W - 1) messages in total instead of W log2 W.

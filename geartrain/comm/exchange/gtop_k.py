@@ -21,13 +21,7 @@ from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.comm.collectives.tree import tree_broadcast
 from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.base import Exchange, Phases, Reduction
-from geartrain.comm.exchange.transfers import Transfer, TransferCost
-from geartrain.simulator.capture.op_cost import record_op_costs
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import ComputeTimeFn
-from geartrain.simulator.network import p2p_collectives
-from geartrain.simulator.network.transfer_times import transfer_time
-from geartrain.simulator.step_cost import sum_traffic_by_rank
+from geartrain.comm.exchange.transfers import Transfer
 from geartrain.training.core.compute_accounting import cache_op_costs
 from geartrain.training.core.context import Context
 from geartrain.training.core.membership import Members
@@ -54,7 +48,7 @@ class GTopKTree(Exchange):
         payload = yield from reduction.encode()
         buffer = pack_bytes(payload.sent)
         merged = Payload(unpack_bytes(buffer, payload.sent))
-        yield [_MergeAndBroadcast(buffer, merged)]
+        yield [MergeAndBroadcast(buffer, merged)]
 
         def finish() -> None:
             reduction.codec.decode(merged, reduction.spec, reduction.flat)
@@ -66,7 +60,7 @@ class GTopKTree(Exchange):
 
 
 @dataclass(frozen=True, eq=False)
-class _MergeAndBroadcast(Transfer):
+class MergeAndBroadcast(Transfer):
     """Works in place on the packed `buffer`, of which the tensors of `pairs` are views."""
 
     buffer: Tensor
@@ -82,29 +76,16 @@ class _MergeAndBroadcast(Transfer):
                 subgroup.recv(incoming, subgroup.index + distance)
                 values = self.pairs.sent[0]
                 with ctx.trace.span("merge"), cache_op_costs("merge", values.numel(), values.dtype):
-                    self._merge(incoming)
+                    self.merge(incoming)
             distance *= 2
         if subgroup.index != 0:
             subgroup.send(self.buffer, subgroup.index - distance)
         tree_broadcast(self.buffer, members.group)
         return []
 
-    def _merge(self, incoming: Tensor) -> None:
+    def merge(self, incoming: Tensor) -> None:
+        """Add the packed pairs of another rank to this rank's, and keep the k largest."""
         _merge_top_k(*self.pairs.sent, *unpack_bytes(incoming, self.pairs.sent))
-
-    def cost(self, placement: Placement, estimate_time: ComputeTimeFn) -> TransferCost:
-        nodes = placement.nodes[: placement.num_workers]
-        merge_time = estimate_time(record_op_costs(lambda: self._merge(torch.empty_like(self.buffer)), "merge", self))
-        seconds = 0.0
-        traffic = []
-        for kind in ("reduce", "broadcast"):
-            # The packed buffer has elements of one byte.
-            for phase in p2p_collectives.p2p_phases(kind, "tree", self.buffer.nbytes, 1, nodes):
-                seconds += transfer_time(placement, phase.messages)
-                if phase.reduces:
-                    seconds += merge_time
-            traffic.append(p2p_collectives.p2p_traffic(kind, "tree", self.buffer.nbytes, 1, nodes))
-        return seconds, sum_traffic_by_rank(traffic)
 
 
 def _merge_top_k(values: Tensor, indices: Tensor, other_values: Tensor, other_indices: Tensor) -> None:

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from functools import cached_property
 from typing import Any, Literal
 
 import torch
@@ -37,17 +36,10 @@ from geartrain.comm.codecs.base import (
 from geartrain.comm.collectives.p2p import post_batched_send_recv, post_recv, post_send, wait_all
 from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.base import Exchange, Phases, Reduction, aggregate
-from geartrain.comm.exchange.transfers import Transfer, TransferCost
-from geartrain.simulator.capture.op_cost import record_op_costs
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import ComputeTimeFn
-from geartrain.simulator.network.transfer_times import transfer_time
-from geartrain.simulator.step_cost import Traffic
-from geartrain.training.analysis.allocations import AllocationTracker
+from geartrain.comm.exchange.transfers import Transfer
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CoordinationMessage
 from geartrain.training.core.membership import Members
-from geartrain.training.core.op_cost import OpCost
 
 SERVER_LOG_NAME = "server"
 UPLOAD_TAG = 1
@@ -213,7 +205,7 @@ class RoundTrip(Transfer):
         self._aggregator = reduction.aggregator
         self._rng = reduction.state.local_rng
         self._log = reduction.server_log
-        self._num_members = reduction.num_members
+        self.num_members = reduction.num_members
         weight = reduction.weight_tensor()
         tensors = [*payload.sent, *payload.shared, weight]
         self._request = ServerRequest(
@@ -225,62 +217,35 @@ class RoundTrip(Transfer):
             num_sent=len(payload.sent),
             reads_weights=reduction.normalizes_weights or reduction.aggregator is not None,
         )
-        self._upload = pack_bytes(tensors)
+        self.upload = pack_bytes(tensors)
         self._result_like = [reduction.flat, weight] if operation == "decode" else [*payload.sent, weight]
-        self._download = self._upload.new_empty(sum(tensor.nbytes for tensor in self._result_like))
+        self.download = self.upload.new_empty(sum(tensor.nbytes for tensor in self._result_like))
 
     def result(self) -> tuple[tuple[Tensor, ...], Tensor]:
         """Return the downloaded tensors, and the sum of the members' weights with shape `(1,)`."""
-        tensors = unpack_bytes(self._download, self._result_like)
+        tensors = unpack_bytes(self.download, self._result_like)
         return tensors[:-1], tensors[-1]
 
     def launch(self, ctx: Context, members: Members) -> list[dist.Work]:
         position = members.group.rank()
         if self._log is not None:
             request = asdict(self._request) if position == 0 else None
-            self._log.post(UploadAnnounced(ctx.rank, position, self._num_members, len(self._upload), request))
-            works = post_send(self._upload, ctx.num_workers, ctx.everyone, UPLOAD_TAG)
-            return works + post_recv(self._download, ctx.num_workers, ctx.everyone, DOWNLOAD_TAG)
+            self._log.post(UploadAnnounced(ctx.rank, position, self.num_members, len(self.upload), request))
+            works = post_send(self.upload, ctx.num_workers, ctx.everyone, UPLOAD_TAG)
+            return works + post_recv(self.download, ctx.num_workers, ctx.everyone, DOWNLOAD_TAG)
         # Under NCCL, a batch matches only a batch, and the download must not be in the one that holds the upload.
         if position > 0:
-            wait_all(post_batched_send_recv([], [(self._upload, 0)], members.group))
-            return post_batched_send_recv([(self._download, 0)], [], members.group)
-        others = range(1, self._num_members)
-        uploads = [self._upload, *(torch.empty_like(self._upload) for _ in others)]
+            wait_all(post_batched_send_recv([], [(self.upload, 0)], members.group))
+            return post_batched_send_recv([(self.download, 0)], [], members.group)
+        others = range(1, self.num_members)
+        uploads = [self.upload, *(torch.empty_like(self.upload) for _ in others)]
         wait_all(post_batched_send_recv([(uploads[rank], rank) for rank in others], [], members.group))
-        self._download.copy_(self._combine(uploads))
-        return post_batched_send_recv([], [(self._download, rank) for rank in others], members.group)
+        self.download.copy_(self.combine(uploads))
+        return post_batched_send_recv([], [(self.download, rank) for rank in others], members.group)
 
-    def _combine(self, uploads: Sequence[Tensor]) -> Tensor:
+    def combine(self, uploads: Sequence[Tensor]) -> Tensor:
+        """Return the download that the server computes from all members' uploads."""
         return combine_uploads(self._request, uploads, self._codec, self._aggregator, self._rng)
-
-    def cost(self, placement: Placement, estimate_time: ComputeTimeFn) -> TransferCost:
-        server = serving_rank(placement)
-        clients = [rank for rank in range(placement.num_workers) if rank != server]
-        seconds = transfer_time(placement, ((rank, server, len(self._upload)) for rank in clients))
-        seconds += estimate_time(self._serving_profile[0])
-        seconds += transfer_time(placement, ((server, rank, len(self._download)) for rank in clients))
-        sent = [Traffic(nbytes=len(self._upload), messages=1)] * placement.num_ranks
-        sent[server] = Traffic(nbytes=len(clients) * len(self._download), messages=len(clients))
-        return seconds, tuple(sent)
-
-    @property
-    def server_bytes(self) -> int:
-        """The server's peak memory."""
-        return self._serving_profile[1]
-
-    @cached_property
-    def _serving_profile(self) -> tuple[tuple[OpCost, ...], int]:
-        memory = AllocationTracker()
-        with memory:
-            uploads = [torch.empty_like(self._upload) for _ in range(self._num_members)]
-            op_costs = record_op_costs(lambda: self._combine(uploads))
-        return op_costs, memory.peak_bytes
-
-
-def serving_rank(placement: Placement) -> int:
-    """Return the rank that combines the uploads of all workers."""
-    return placement.num_workers if placement.services else 0
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

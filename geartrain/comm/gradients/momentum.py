@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -11,9 +10,6 @@ from torch.optim import SGD, Optimizer
 
 from geartrain.comm.codecs.base import BucketSpec, at_least_fp32
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.simulator.capture.op_cost import record_op_costs
-from geartrain.simulator.compute.models import ComputeTimeFn
-from geartrain.simulator.costs.bucket import BucketCost
 from geartrain.training.core.hyperparameters import sgd_momentum
 
 
@@ -34,8 +30,8 @@ class CompressedMomentum:
 
     def __init__(self, specs: Sequence[BucketSpec], optimizer: Optimizer) -> None:
         self._optimizer = optimizer
-        self.velocities = [_zeros(spec) for spec in specs]
-        self.sums = [_zeros(spec) for spec in specs]
+        self.velocities = [zero_momentum(spec) for spec in specs]
+        self.sums = [zero_momentum(spec) for spec in specs]
 
     @staticmethod
     def check_optimizer(optimizer: Optimizer) -> None:
@@ -45,11 +41,11 @@ class CompressedMomentum:
 
     def apply(self, index: int, flat: Tensor) -> None:
         """Replace the gradients of a bucket with their velocity."""
-        _apply_momentum(flat, self.velocities[index], sgd_momentum(self._optimizer))
+        apply_momentum(flat, self.velocities[index], sgd_momentum(self._optimizer))
 
     def undo(self, index: int, flat: Tensor) -> None:
         """Replace the summed velocities of a bucket with what the optimizer receives."""
-        _undo_momentum(flat, self.sums[index], sgd_momentum(self._optimizer))
+        undo_momentum(flat, self.sums[index], sgd_momentum(self._optimizer))
 
     def rejoin(self, sums: Sequence[Tensor]) -> None:
         """Continue from the members' sums, to which this worker's velocities have not contributed."""
@@ -95,30 +91,19 @@ class MovedMomentum:
             group["momentum"] = self.factor
 
 
-def add_momentum_cost(cost: BucketCost, spec: BucketSpec, estimate_time: ComputeTimeFn) -> BucketCost:
-    """Return `cost` with the time and memory that `CompressedMomentum` adds to a bucket on the meta device."""
-    flat = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
-    state = _zeros(spec)
-    apply_time = estimate_time(record_op_costs(lambda: _apply_momentum(flat, state, 0.0)))
-    undo_time = estimate_time(record_op_costs(lambda: _undo_momentum(flat, state, 0.0)))
-    cost = replace(
-        cost, decode_time=cost.decode_time + undo_time, residual_bytes=cost.residual_bytes + 2 * state.nbytes
-    )
-    if cost.scale_time is None:
-        return replace(cost, encode_time=cost.encode_time + apply_time)
-    return replace(cost, scale_time=cost.scale_time + apply_time)
-
-
-def _zeros(spec: BucketSpec) -> Tensor:
+def zero_momentum(spec: BucketSpec) -> Tensor:
+    """Return a flat momentum buffer for a bucket, in at least float32."""
     return torch.zeros(spec.numel, dtype=at_least_fp32(spec.dtype), device=spec.device)
 
 
-def _apply_momentum(flat: Tensor, velocity: Tensor, momentum: float) -> None:
+def apply_momentum(flat: Tensor, velocity: Tensor, momentum: float) -> None:
+    """Update `velocity` with the gradients in `flat`, and copy it to `flat`."""
     torch.add(flat, velocity, alpha=momentum, out=velocity)
     flat.copy_(velocity)
 
 
-def _undo_momentum(flat: Tensor, previous_sum: Tensor, momentum: float) -> None:
+def undo_momentum(flat: Tensor, previous_sum: Tensor, momentum: float) -> None:
+    """Subtract from `flat` the momentum that the optimizer will add again, and update `previous_sum`."""
     flat.sub_(previous_sum, alpha=momentum)
     previous_sum.mul_(momentum).add_(flat)  # what `flat` held before, without a temporary
 

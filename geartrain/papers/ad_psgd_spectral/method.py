@@ -39,7 +39,7 @@ from typing import Any
 import torch.distributed as dist
 
 from geartrain.comm.averaging import gossip_graphs
-from geartrain.comm.averaging.node_groups import assign_replica_groups, grouped_collective_cost
+from geartrain.comm.averaging.node_groups import assign_replica_groups
 from geartrain.comm.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
 from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS, average_over_survivors, find_survivors
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, shard_layout
@@ -52,7 +52,15 @@ from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
 )
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.model import CostModel
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.costs.terms import (
+    DEFAULT_COMPUTE,
+    ComputeModel,
+    Cost,
+    Placement,
+    Traffic,
+    Workload,
+    grouped_collective_cost,
+)
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters

@@ -68,3 +68,19 @@ def make_time_estimator(placement: Placement, compute_model: ComputeModel, ranks
         return max(times)
 
     return estimate_time
+
+
+@dataclass(frozen=True, kw_only=True)
+class PushCost:
+    """One worker's push of one chunk.
+
+    Attributes:
+        nbytes: Size of the message.
+        encoding, decoding: The codec's operators on the worker and on the server.
+        residual_bytes: Memory of the worker's error feedback.
+    """
+
+    nbytes: int
+    encoding: Sequence[OpCost] = ()
+    decoding: Sequence[OpCost] = ()
+    residual_bytes: int = 0

@@ -98,8 +98,7 @@ class DDPCostModel(CostModel):
         estimate_time: ComputeTimeFn,
     ) -> BucketCost:
         strategy = self.strategy
-        from geartrain.comm.gradients.momentum import add_momentum_cost
-        from geartrain.simulator.costs.exchange import meta_spec, reduction_cost
+        from geartrain.simulator.costs.exchange import add_momentum_cost, meta_spec, reduction_cost
 
         is_masked = corrects_momentum and strategy.exchange_parts.codec.aggregation == "pairs"
         cost = reduction_cost(

@@ -7,10 +7,17 @@ from dataclasses import dataclass
 
 from geartrain.comm.averaging import gossip_graphs
 from geartrain.comm.averaging.mixing import GRAPH_NAMES, load_mixing
-from geartrain.comm.averaging.node_groups import assign_replica_groups, grouped_collective_cost
+from geartrain.comm.averaging.node_groups import assign_replica_groups
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.model import CostModel
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic
+from geartrain.simulator.costs.terms import (
+    DEFAULT_COMPUTE,
+    ComputeModel,
+    Cost,
+    Placement,
+    Traffic,
+    grouped_collective_cost,
+)
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.workload.spec import Workload

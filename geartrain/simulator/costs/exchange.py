@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -12,15 +12,18 @@ from geartrain.comm.codecs.base import BucketSpec, CodecState
 from geartrain.comm.codecs.error_feedback import ErrorFeedback
 from geartrain.comm.exchange.base import Reduction
 from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
-from geartrain.comm.exchange.server import RoundTrip, serving_rank
-from geartrain.comm.exchange.transfers import Transfer, TransferCost
+from geartrain.comm.exchange.server import RoundTrip
+from geartrain.comm.exchange.transfers import Transfer
+from geartrain.comm.gradients.momentum import apply_momentum, undo_momentum, zero_momentum
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, ComputeTimeFn
-from geartrain.simulator.costs.bucket import BucketCost, Shapes, make_time_estimator
+from geartrain.simulator.costs.bucket import BucketCost, PushCost, Shapes, make_time_estimator
+from geartrain.simulator.costs.transfers import TransferCost, server_profile, serving_rank, transfer_cost
 from geartrain.simulator.step_cost import Traffic, sum_traffic_by_rank
+from geartrain.strategies.servers.push_codec import PushDecoder, PushEncoder
 from geartrain.training.analysis.allocations import AllocationTracker
 from geartrain.training.core.op_cost import OpCost
 
@@ -94,7 +97,7 @@ def _part_key(part: object) -> tuple[Any, str]:
 
 
 def _phase_cost(transfers: Sequence[Transfer], placement: Placement, estimate_time: ComputeTimeFn) -> TransferCost:
-    costs = [transfer.cost(placement, estimate_time) for transfer in transfers]
+    costs = [transfer_cost(transfer, placement, estimate_time) for transfer in transfers]
     return sum(seconds for seconds, _ in costs), sum_traffic_by_rank([traffic for _, traffic in costs])
 
 
@@ -165,7 +168,7 @@ class _Profile:
             self._record(self._finish)
         self.scratch_bytes: int = memory.peak_bytes - self.buffer_bytes
         trips = [transfer for phase in self.transfers for transfer in phase if isinstance(transfer, RoundTrip)]
-        self.server_bytes: int = max((trip.server_bytes for trip in trips), default=0)
+        self.server_bytes: int = max((server_profile(trip).peak_bytes for trip in trips), default=0)
 
     def _advance(self) -> None:
         try:
@@ -181,3 +184,31 @@ class _Profile:
 
 
 _profiles: LRUCache[_Profile] = LRUCache(512)
+
+
+def add_momentum_cost(cost: BucketCost, spec: BucketSpec, estimate_time: ComputeTimeFn) -> BucketCost:
+    """Return `cost` with the time and memory that `CompressedMomentum` adds to a bucket on the meta device."""
+    flat = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
+    state = zero_momentum(spec)
+    apply_time = estimate_time(record_op_costs(lambda: apply_momentum(flat, state, 0.0)))
+    undo_time = estimate_time(record_op_costs(lambda: undo_momentum(flat, state, 0.0)))
+    cost = replace(
+        cost, decode_time=cost.decode_time + undo_time, residual_bytes=cost.residual_bytes + 2 * state.nbytes
+    )
+    if cost.scale_time is None:
+        return replace(cost, encode_time=cost.encode_time + apply_time)
+    return replace(cost, scale_time=cost.scale_time + apply_time)
+
+
+def push_cost(parts: ExchangeParts, dtype: str, numel: int) -> PushCost:
+    """Return the cost of one worker's push of `numel` elements of a dtype such as "fp32"."""
+    spec = meta_spec(((numel,),), dtype)
+    gradient = torch.empty(numel, dtype=spec.dtype, device=spec.device)
+    encoder = PushEncoder(parts, spec, torch.Generator())
+    decoder = PushDecoder(parts, spec, 1)
+    return PushCost(
+        nbytes=len(decoder.messages[0]),
+        encoding=record_op_costs(lambda: encoder.encode(gradient)),
+        decoding=record_op_costs(lambda: decoder.decode([gradient])),
+        residual_bytes=0 if encoder.feedback is None else encoder.feedback.residual.nbytes,
+    )

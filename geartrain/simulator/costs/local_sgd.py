@@ -20,6 +20,7 @@ from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import Shapes, make_time_estimator, with_server_memory
 from geartrain.simulator.costs.exchange import DTYPES, reduction_cost
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.muon import workload_with_muon
 from geartrain.simulator.costs.terms import (
     DEFAULT_COMPUTE,
     ComputeModel,
@@ -30,7 +31,6 @@ from geartrain.simulator.costs.terms import (
     Workload,
 )
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
-from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import LocalSGD
 
@@ -208,7 +208,7 @@ class LocalSGDCostModel(CostModel):
     def trained_workload(self, workload: Workload) -> Workload:
         """Return `workload` with the inner optimizer and the activation checkpointing of these options."""
         if self.strategy.inner_optimizer == "muon":
-            workload = inner_muon.workload_with_muon(workload)
+            workload = workload_with_muon(workload)
         return checkpointed_workload(workload, self.strategy.activation_checkpoint)
 
     def step_cost(

@@ -20,7 +20,7 @@ from geartrain.comm.gradients.shards import shard_sizes
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.bucket import make_time_estimator
+from geartrain.simulator.costs.bucket import PushCost, make_time_estimator
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, TransferSpec
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
@@ -28,29 +28,12 @@ from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.servers.partition import PartitionFn, ServerPartition
 from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
-from geartrain.training.core.op_cost import OpCost
 
 _MAX_MODELED_CHUNKS = 256
 """Most parameter chunks that the cost model times one by one. More are approximated by this many larger ones."""
 
 _ChunkAndRack = tuple[int, int]
 _ChunkFlows = Mapping[_ChunkAndRack, Sequence[TransferSpec]]
-
-
-@dataclass(frozen=True, kw_only=True)
-class PushCost:
-    """One worker's push of one chunk.
-
-    Attributes:
-        nbytes: Size of the message.
-        encoding, decoding: The codec's operators on the worker and on the server.
-        residual_bytes: Memory of the worker's error feedback.
-    """
-
-    nbytes: int
-    encoding: Sequence[OpCost] = ()
-    decoding: Sequence[OpCost] = ()
-    residual_bytes: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -324,7 +307,7 @@ def _server_memory(partition: ServerPartition, server: int, workload: Workload, 
 
 
 class SyncServerCostModel(CostModel):
-    """The cost of a step of `SyncServerStrategy`."""
+    """The cost of a step with synchronous parameter servers."""
 
     strategy: SyncServerStrategy
 
@@ -336,7 +319,7 @@ class SyncServerCostModel(CostModel):
         workload = checkpointed_workload(workload, strategy.activation_checkpoint)
         encoded_push = None
         if (parts := strategy.push_parts) is not None:
-            from geartrain.strategies.servers.push_codec import push_cost
+            from geartrain.simulator.costs.exchange import push_cost  # imports PyTorch
 
             encoded_push = cache(partial(push_cost, parts, workload.gradient_dtype or workload.dtype))
         return sync_server_step_cost(

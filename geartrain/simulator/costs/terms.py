@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
 from operator import add
@@ -22,6 +22,7 @@ from geartrain.simulator.memory import worker_memory as worker_memory
 from geartrain.simulator.network import p2p_collectives, transfer_times
 from geartrain.simulator.network.transfer_times import TransferSpec as TransferSpec
 from geartrain.simulator.network.transfer_times import arrival_times as arrival_times
+from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.network.transfer_times import transfer_time as transfer_time
 from geartrain.simulator.step_cost import Cost as Cost
 from geartrain.simulator.step_cost import Traffic as Traffic
@@ -379,3 +380,24 @@ def check_services(placement: Placement, services: Sequence[ServicePlacement], s
             f"{strategy} needs {len(services)} service(s) in the placement, which has {len(placement.services)}.\n"
             "  build the placement with the services from strategy.roles(num_workers)"
         )
+
+
+def grouped_collective_cost(
+    kind: str, placement: Placement, workload: Workload, groups: Iterable[Sequence[int]], sent: list[Traffic]
+) -> float:
+    """Return the seconds of a backend collective on all parameters, run concurrently in each group.
+
+    Args:
+        kind: "all_reduce" or "broadcast".
+        groups: Ranks of each group. Single-rank groups cost nothing.
+        sent: Per-rank traffic, incremented in place.
+    """
+    seconds = 0.0
+    for ranks in groups:
+        duration, traffic = native_collective_cost(
+            placement, kind, workload.gradient_bytes, workload.element_size, ranks
+        )
+        seconds = max(seconds, duration)
+        for rank, rank_traffic in zip(ranks, traffic, strict=True):
+            sent[rank] += rank_traffic
+    return seconds

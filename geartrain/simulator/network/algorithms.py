@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from geartrain.comm.collectives.topology import power_of_two_ranks
+
 MessageSpec = tuple[int, int, int]
 """A message as `(sender, receiver, bytes)`."""
 
@@ -264,18 +266,6 @@ def _dissemination_barrier(call: CollectiveArgs) -> AlgorithmCost:
 
 
 # Recursive algorithms need a power of two, so each surplus rank sends its data to the next rank and waits.
-
-
-def power_of_two_ranks(num_ranks: int) -> tuple[list[int], list[int]]:
-    """Split ranks into a power-of-two set for recursive all-reduce, and the surplus ranks.
-
-    Each surplus rank sends its data to the next rank.
-    """
-    size = 1 << (num_ranks.bit_length() - 1)
-    num_extra = num_ranks - size
-    return [2 * index + 1 if index < num_extra else index + num_extra for index in range(size)], list(
-        range(0, 2 * num_extra, 2)
-    )
 
 
 def _add_surplus_rank_rounds(

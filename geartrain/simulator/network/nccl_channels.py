@@ -26,8 +26,8 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
+from geartrain.comm.collectives.topology import build_hierarchy
 from geartrain.common.errors import UnknownNameError
-from geartrain.simulator.network.p2p_collectives import build_hierarchy
 
 CHANNEL_SEGMENT_SIZE = 4 << 20
 """Default maximum segment size in bytes: NCCL's default buffer size (NCCL_BUFFSIZE)."""

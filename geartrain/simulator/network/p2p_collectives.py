@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from geartrain.comm.collectives.topology import Hierarchy, build_hierarchy
 from geartrain.common.errors import UnknownNameError
 from geartrain.simulator.network.algorithms import MESSAGE_ROUND_BUILDERS, CollectiveArgs, MessageSpec, shard_sizes
 from geartrain.simulator.network.collectives import plan_collective
@@ -51,41 +52,6 @@ class CollectivePhase:
     messages: tuple[MessageSpec, ...]
     count: int = 1
     reduces: bool = False
-
-
-@dataclass(frozen=True)
-class Hierarchy:
-    """Ranks grouped by node, for hierarchical collectives.
-
-    Attributes:
-        nodes: Ranks of each node, ordered by first rank.
-        min_ranks_per_node: Size of the smallest node, which is how many ranks per node join the rings.
-    """
-
-    nodes: tuple[tuple[int, ...], ...]
-    min_ranks_per_node: int
-
-    def surplus_rank_pairs(self) -> list[tuple[int, int]]:
-        """Pair each rank beyond the smallest node's size with the rank on its node that all-reduces on its behalf."""
-        return [
-            (rank, node[index % self.min_ranks_per_node])
-            for node in self.nodes
-            for index, rank in enumerate(node)
-            if index >= self.min_ranks_per_node
-        ]
-
-
-def build_hierarchy(nodes: Sequence[int]) -> Hierarchy:
-    """Group ranks by node, given the node index of each rank.
-
-    Example:
-        >>> build_hierarchy((0, 0, 1, 1, 1))
-        Hierarchy(nodes=((0, 1), (2, 3, 4)), min_ranks_per_node=2)
-    """
-    ranks_by_node: dict[int, list[int]] = {}
-    for rank, node in enumerate(nodes):
-        ranks_by_node.setdefault(node, []).append(rank)
-    return Hierarchy(tuple(map(tuple, ranks_by_node.values())), min(map(len, ranks_by_node.values())))
 
 
 def p2p_traffic(kind: str, algorithm: str, numel: int, element_size: int, nodes: Sequence[int]) -> tuple[Traffic, ...]:

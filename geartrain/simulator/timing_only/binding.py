@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from geartrain.simulator.costs.muon import workload_with_muon
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.simulator.graph.framework_profiles import framework_for_layout
 from geartrain.simulator.models.workload_cache import cached_task_workload
@@ -14,6 +15,7 @@ from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import CheckpointOptions
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker
@@ -37,10 +39,18 @@ def bind_timing_only(ctx: Context, strategy: Strategy, task: Task) -> Worker | S
     if ctx.role != "worker":
         return strategy.bind(ctx, task)
     if isinstance(strategy, LocalSGD) and strategy.inner_optimizer == "muon":
-        task = task_with_muon(task)
+        task = _with_muon(task)
         strategy = replace(strategy, inner_optimizer="task")
     if isinstance(strategy, CheckpointOptions) and strategy.activation_checkpoint != "none":
         workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
         task = TimingOnlyTask(checkpointed_workload(workload, strategy.activation_checkpoint))
         strategy = replace(strategy, activation_checkpoint="none")
     return strategy.bind(ctx, task)
+
+
+def _with_muon(task: Task) -> Task:
+    if not isinstance(task, TimingOnlyTask):
+        return task_with_muon(task)
+    with untimed():  # recording the optimizer's operators is not part of this rank's training
+        workload = workload_with_muon(task.workload)
+    return TimingOnlyTask(workload, recorded=task.recorded)

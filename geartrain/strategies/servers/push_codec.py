@@ -10,9 +10,6 @@ from torch import Tensor
 from geartrain.comm.codecs.base import BucketSpec, CodecState, Payload, pack_bytes, unpack_bytes
 from geartrain.comm.codecs.error_feedback import ErrorFeedback
 from geartrain.comm.exchange.parts import ExchangeParts
-from geartrain.simulator.capture.op_cost import record_op_costs
-from geartrain.simulator.costs.exchange import meta_spec
-from geartrain.simulator.costs.synchronous_server import PushCost
 from geartrain.training.core.compute_accounting import untimed
 
 
@@ -77,17 +74,3 @@ class PushDecoder:
     def finalize(self, total: Tensor) -> None:
         """See `Codec.finalize`."""
         self._codec.finalize(total)
-
-
-def push_cost(parts: ExchangeParts, dtype: str, numel: int) -> PushCost:
-    """Return the cost of one worker's push of `numel` elements of a dtype such as "fp32"."""
-    spec = meta_spec(((numel,),), dtype)
-    gradient = torch.empty(numel, dtype=spec.dtype, device=spec.device)
-    encoder = PushEncoder(parts, spec, torch.Generator())
-    decoder = PushDecoder(parts, spec, 1)
-    return PushCost(
-        nbytes=len(decoder.messages[0]),
-        encoding=record_op_costs(lambda: encoder.encode(gradient)),
-        decoding=record_op_costs(lambda: decoder.decode([gradient])),
-        residual_bytes=0 if encoder.feedback is None else encoder.feedback.residual.nbytes,
-    )
