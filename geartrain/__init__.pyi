@@ -87,6 +87,7 @@ from .planning.result import PlanResult as PlanResult
 from .planning.sweep.plans import sweep_plans as sweep_plans
 from .planning.sweep.sweep import sweep as sweep
 from .reports.combined_page import combine_reports as combine_reports
+from .reports.export import export as export
 from .reports.figure import Figure as Figure
 from .reports.page import write_report as write_report
 from .reports.verdict import Verdict as Verdict
@@ -138,7 +139,6 @@ from .training.core.strategy import Strategy as Strategy
 from .training.muon import MuonWithAdamW as MuonWithAdamW
 from .training.results.run_result import RunResult as RunResult
 from .training.task.definition import Task as Task
-from .training.trackers.export import export as export
 from .tuning.auto.strategy import Auto as Auto
 from .tuning.compare.compare import compare as compare
 from .tuning.compare.comparison import Comparison as Comparison

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import csv
 import io
+import pkgutil
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from rich.console import Console
 from rich.table import Table
@@ -20,9 +21,9 @@ from geartrain.common.output_files import (
     write_files_atomically,
     write_files_into_folder,
 )
+from geartrain.common.parts import part_entry_points
 from geartrain.common.table_format import print_table
 from geartrain.common.terminal_text import wrap_text
-from geartrain.reports.latex import latex_table
 
 if TYPE_CHECKING:
     import pandas
@@ -56,7 +57,7 @@ DisplayItem = Table | Paragraph
 
 
 class Result(ABC):
-    """Base class for the results of `compare`, `predict`, `plan`, `sweep` and `simulate`.
+    """Base class for the results of `compare`, `predict`, `plan` and `sweep`.
 
     Printing a result gives the same text as the command line. Numbers are in SI units: seconds, bytes and joules.
     """
@@ -93,7 +94,8 @@ class Result(ABC):
 
     def _repr_html_(self) -> str:
         """Return the HTML fragment that Jupyter displays."""
-        return as_html(self.display_items())
+        render: Callable[[Iterable[DisplayItem]], str] = load_renderer("html_fragment")
+        return render(self.display_items())
 
     def to_pandas(self) -> pandas.DataFrame:
         """Return `records()` as a data frame. Raises `ConfigurationError` if pandas is not installed."""
@@ -112,7 +114,8 @@ class Result(ABC):
         Args:
             details: Include the tables and columns of `details()`.
         """
-        return "\n".join(latex_table(item) for item in self.display_items(details) if isinstance(item, Table))
+        render: Callable[[Table], str] = load_renderer("latex_table")
+        return "\n".join(render(item) for item in self.display_items(details) if isinstance(item, Table))
 
     def save(self, folder: str | Path, *, overwrite: bool = False) -> Path:
         """Write this result as JSON and CSV, along with any other files it has, and return the folder.
@@ -166,18 +169,26 @@ def as_text(parts: Iterable[DisplayItem]) -> str:
     return file.getvalue().rstrip("\n")
 
 
-def as_html(parts: Iterable[DisplayItem]) -> str:
-    """Render an HTML fragment that inherits the fonts and colors of its page. Footnotes are collapsed."""
-    from geartrain.reports.rendering import render_template
-
-    return render_template("result", items=[_template_values(part) for part in parts])
-
-
 def render_result_page(title: str, parts: Iterable[DisplayItem]) -> str:
     """Render tables and paragraphs as a complete HTML document."""
-    from geartrain.reports.rendering import render_template
+    render: Callable[[str, Iterable[DisplayItem]], str] = load_renderer("html_page")
+    return render(title, parts)
 
-    return render_template("result_page", title=title, items=[_template_values(part) for part in parts])
+
+def load_renderer(name: Literal["html_fragment", "html_page", "latex_table", "training_page"]) -> Callable[..., str]:
+    """Return the function that is registered for an output format other than plain text.
+
+    Raises:
+        ConfigurationError: If only the training library is installed.
+    """
+    reference = part_entry_points("geartrain.renderers").get(name)
+    if reference is None:
+        raise ConfigurationError(
+            "HTML and LaTeX output need geartrain's reports, which this installation does not include\n"
+            "  install the complete package, or use print(result) or result.as_json()"
+        )
+    renderer: Callable[..., str] = pkgutil.resolve_name(reference)
+    return renderer
 
 
 def as_csv(records: Iterable[Mapping[str, Any]]) -> bytes:
@@ -188,17 +199,3 @@ def as_csv(records: Iterable[Mapping[str, Any]]) -> bytes:
     writer.writeheader()
     writer.writerows(rows)
     return file.getvalue().encode()
-
-
-def _template_values(part: DisplayItem) -> dict[str, Any]:
-    """Convert a table or paragraph to plain values for the result template."""
-    if not isinstance(part, Table):
-        return {"style": part.style, "text": part.text, "label": part.label}
-    rows = zip(*(map(str, column.cells) for column in part.columns), strict=True)
-    return {
-        "style": "table",
-        "title": str(part.title or ""),
-        "headers": [str(column.header) for column in part.columns],
-        "alignments": [column.justify for column in part.columns],
-        "rows": [(cells, row.end_section) for cells, row in zip(rows, part.rows, strict=True)],
-    }

@@ -17,9 +17,9 @@ from geartrain.reports.charts import (
     line_chart,
     stacked_time_chart,
 )
+from geartrain.reports.loader import read_step_records
 from geartrain.reports.trials import Trial
 from geartrain.reports.views import FigureView
-from geartrain.training.results.loader import read_step_records
 from geartrain.training.results.run_result import ONE_WORKER, RunResult
 
 if TYPE_CHECKING:

@@ -29,6 +29,7 @@ from geartrain.reports.bandwidth import bandwidth_figures
 from geartrain.reports.comparison_figures import LineStyles, consensus_figures, scaling_figures, step_breakdown_figure
 from geartrain.reports.fault_timeline import fault_figure
 from geartrain.reports.learning_curves import learning_curve_figures
+from geartrain.reports.loader import read_runs, read_trace
 from geartrain.reports.ranking import ranking_figure
 from geartrain.reports.rendering import render_template
 from geartrain.reports.run_figures import (
@@ -40,12 +41,12 @@ from geartrain.reports.run_figures import (
 )
 from geartrain.reports.runs_table import build_runs_table, in_verdict_order
 from geartrain.reports.timeline import max_intervals_per_timeline
+from geartrain.reports.training_page import strategy_metric_figures, training_figures
 from geartrain.reports.trials import group_runs
 from geartrain.reports.verdict import rank_runs
 from geartrain.reports.views import FigureView
-from geartrain.training.results.loader import REPORT_FILE, read_runs, read_trace
 from geartrain.training.results.run_result import RunResult
-from geartrain.training.trace.run_files import to_jsonable
+from geartrain.training.trace.run_files import REPORT_FILE, to_jsonable
 
 
 @dataclass(frozen=True)
@@ -144,7 +145,7 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
         damage=damage,
         verdicts=verdict_views,
         bandwidth_figures=bandwidth_figures(verdicts, styles),
-        trainings=[run for run in runs if run.setup.command == "train"],
+        trainings=[(run, training_figures(run)) for run in runs if run.setup.command == "train"],
         runs_table=build_runs_table(runs, verdicts),
         comparisons=comparisons,
         runs=[_run_details(run, max_intervals) for run in on_disk],
@@ -180,7 +181,7 @@ def _run_details(run: RunResult, max_intervals: int) -> RunDetailsView:
         staleness_figure(run),
     ]
     if run.setup.command == "compare":  # the section of a training has them already
-        figures += run.strategy_metric_figures()
+        figures += strategy_metric_figures(run)
     # The per-rank traffic is long, and run.json has it.
     analytical = {key: value for key, value in (run.timing.analytical or {}).items() if key != "sent"}
     config = {"folder": str(run.out), **dict(run.setup), "analytical": analytical, "versions": run.versions}

@@ -20,9 +20,9 @@ from geartrain.reports.charts import (
     histogram_chart,
     stacked_time_chart,
 )
+from geartrain.reports.loader import JsonObject, read_step_records
 from geartrain.reports.timeline import build_timeline, rank_names, select_ranks_to_display, timeline_view
 from geartrain.reports.views import FigureView
-from geartrain.training.results.loader import JsonObject, read_step_records
 from geartrain.training.results.run_result import RunResult
 
 MAX_PLOTTED_LINKS = 16

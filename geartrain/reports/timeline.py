@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from geartrain.common.units import format_size
+from geartrain.reports.loader import JsonObject
 from geartrain.reports.views import TimelineView
-from geartrain.training.results.loader import JsonObject
 
 MAX_TIMELINE_RANKS = 64
 """Largest world size for which a timeline shows every rank. Beyond it, ranks are sampled by wait time."""

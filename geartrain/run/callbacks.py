@@ -21,8 +21,8 @@ from geartrain.runtime.launch.launch import LaunchedJob, current_launch
 from geartrain.training.callbacks import Action, Callback, CallbackList, StepMetrics
 from geartrain.training.progress import ProgressDisplay, TrainingProgress
 from geartrain.training.results.run_result import RunResult
-from geartrain.training.trackers.export import run_config
 from geartrain.training.trackers.live import LiveTracker
+from geartrain.training.trackers.summary import run_config
 from geartrain.training.trackers.writers import TrackedRun
 from geartrain.training.trainer import Trainer
 

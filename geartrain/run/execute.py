@@ -53,13 +53,19 @@ from geartrain.training.checkpoint.final_model import (
 )
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.progress import open_progress_display
-from geartrain.training.results.loader import REPORT_FILE
 from geartrain.training.results.run_result import RunResult, RunSetup
 from geartrain.training.task.definition import Task
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE
 from geartrain.training.task.stream import uneven_epochs_notes
 from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE, log_files, software_versions
+from geartrain.training.trace.run_files import (
+    REPORT_FILE,
+    RUN_FILE,
+    STEPS_FILE,
+    TRACE_FILE,
+    log_files,
+    software_versions,
+)
 from geartrain.training.trace.step_times import mean_step_samples
 from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trace.trace_limit import MAX_TRACE_ENTRIES, traced_part

@@ -10,9 +10,9 @@ import time
 import pytest
 
 from geartrain.cli.main import main
+from geartrain.reports.loader import read_runs
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.training.checkpoint.files import METADATA_FILE, latest_checkpoint
-from geartrain.training.results.loader import read_runs
 from geartrain.tuning.compare.jobs import execute_job, failed_result
 from tests.printed_text import unwrapped
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from geartrain.reports.loader import read_runs
 from geartrain.reports.verdict import rank_runs
-from geartrain.training.results.loader import read_runs
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -10,9 +10,9 @@ from geartrain.reports.comparison_figures import (
     step_breakdown_figure,
 )
 from geartrain.reports.learning_curves import learning_curve_figures
+from geartrain.reports.loader import read_runs
 from geartrain.reports.run_figures import MAX_WAIT_HEATMAP_CELLS, link_traffic_figure, rank_wait_heatmap
 from geartrain.reports.trials import best_trials
-from geartrain.training.results.loader import read_runs
 from tests.reports.html_helpers import figure_html
 from tests.reports.run_folders import make_record, write_grid, write_run
 from tests.reports.test_verdict import FAST

@@ -4,7 +4,7 @@ import math
 import pytest
 
 from geartrain.common.errors import TaskError
-from geartrain.training.results.loader import read_run, read_runs, read_trace
+from geartrain.reports.loader import read_run, read_runs, read_trace
 from tests.reports.html_helpers import runs_table_html
 from tests.reports.run_folders import make_record, write_grid, write_run
 

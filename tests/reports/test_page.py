@@ -8,8 +8,8 @@ import pytest
 
 from geartrain.cli.main import main
 from geartrain.common.errors import TaskError
+from geartrain.reports.loader import read_runs
 from geartrain.reports.page import report_html, report_title, write_report
-from geartrain.training.results.loader import read_runs
 from geartrain.training.trace.run_files import CHECKSUM_KEY, checksummed_json
 from tests.reports.html_helpers import ParsedHtml
 from tests.reports.run_folders import make_record, write_grid, write_run

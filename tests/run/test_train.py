@@ -13,8 +13,8 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, OutputError, RunError
+from geartrain.reports.loader import read_run
 from geartrain.strategies import general_strategies
-from geartrain.training.results.loader import read_run
 from geartrain.training.task.evaluation import evaluate_metrics
 
 INPUTS = torch.randn(48, 4, generator=torch.Generator().manual_seed(0))

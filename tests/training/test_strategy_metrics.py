@@ -8,9 +8,9 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
+from geartrain.reports.loader import read_runs
 from geartrain.reports.page import report_html
 from geartrain.training import strategy_api as api
-from geartrain.training.results.loader import read_runs
 from geartrain.training.trace.run_files import to_jsonable
 from tests.conformance.tasks import CurveFitTask
 

@@ -201,8 +201,8 @@ def compare(
     import_torch_with_gc_paused()
     import geartrain as gt
     from geartrain.reports.figure import check_figure_path
+    from geartrain.reports.loader import GRID_FILE
     from geartrain.runtime.launch.launch import current_launch
-    from geartrain.training.results.loader import GRID_FILE
     from geartrain.tuning.compare.output_folder import restore_arguments
     from geartrain.tuning.search.folder import is_search_folder
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self
@@ -15,12 +15,9 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better, summarize_metrics
 from geartrain.common.number_format import format_metric, format_metrics
 from geartrain.common.output_files import write_files_into_folder
-from geartrain.common.result import Paragraph
+from geartrain.common.result import Paragraph, load_renderer
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
-from geartrain.reports import charts
-from geartrain.reports.rendering import render_template
-from geartrain.reports.views import FigureView
 from geartrain.training.results.groups import FieldGroup, Memory, Nodes, Quality, Timing, Traffic
 from geartrain.training.results.schemas import (
     Count,
@@ -33,9 +30,6 @@ if TYPE_CHECKING:
 
 ONE_WORKER = "one worker"
 """Stands for the strategy in the runs that tell whether distributing pays, unless `single` is among those compared."""
-
-_MAX_CURVE_POINTS = 500
-_MAX_MARKED_POINTS = 30
 
 
 class ModelSource(Protocol):
@@ -499,23 +493,10 @@ class RunResult(FieldGroup):
             text += f", and one that ended after {rest} step(s)"
         return text
 
-    def learning_curve_figures(self) -> list[FigureView]:
-        """Return a figure of the training loss, and one for each metric of the periodic evaluations."""
-        curves = {"training loss": self.quality.losses}
-        for step, metrics in self.quality.evaluations.items():
-            for name, value in metrics.items():
-                curves.setdefault(f"evaluation {name}", {})[step] = value
-        return [_learning_curve_figure(name, values) for name, values in curves.items() if values]
-
-    def strategy_metric_figures(self) -> list[FigureView]:
-        """Return a figure for each metric that the strategy logs."""
-        return [
-            _learning_curve_figure(name, values) for name, values in self.quality.strategy_metrics.items() if values
-        ]
-
     def to_html(self) -> str:
         """Return the summary and the learning curves as a self-contained HTML document."""
-        return render_template("train", title=self.setup.task, result=self)
+        render: Callable[[RunResult], str] = load_renderer("training_page")
+        return render(self)
 
     def __repr__(self) -> str:
         lines = [field.terminal_text() for field in self.summary_fields()]
@@ -530,11 +511,3 @@ def main_metric_name(results: Sequence[RunResult]) -> str:
         if result.quality.metrics:
             return result.quality.metric_name
     return "metric"
-
-
-def _learning_curve_figure(name: str, values_by_step: Mapping[int, float]) -> FigureView:
-    points = [(float(step), value) for step, value in values_by_step.items()]
-    stride = 1 + len(points) // _MAX_CURVE_POINTS
-    series = charts.LineSeries(name=name, points=points[::stride], color=0, markers=len(points) < _MAX_MARKED_POINTS)
-    chart = charts.line_chart([series], charts.ChartAxis(title="step"), charts.ChartAxis(title=name))
-    return FigureView(name.capitalize(), "", chart)

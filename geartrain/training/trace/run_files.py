@@ -34,6 +34,7 @@ if TYPE_CHECKING:  # predictions write JSON too, and should not wait for the cla
 RUN_FILE = "run.json"
 STEPS_FILE = "steps.jsonl"
 TRACE_FILE = "trace.json.gz"
+REPORT_FILE = "report.html"
 
 CHECKSUM_KEY = "checksum"
 """The key under which a JSON object stores its checksum."""

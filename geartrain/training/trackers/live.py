@@ -16,7 +16,7 @@ from geartrain.common.output_files import make_folder
 from geartrain.common.storage import exists, parse_location
 from geartrain.training.callbacks import Callback, StepMetrics
 from geartrain.training.results.run_result import RunResult
-from geartrain.training.trackers.export import run_summary
+from geartrain.training.trackers.summary import run_summary
 from geartrain.training.trackers.writers import TRACKER_WRITERS, Point, TrackedRun, TrackerWriter
 
 logger = logging.getLogger(__name__)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError, GeartrainError, TaskError
 from geartrain.common.output_files import make_folder
+from geartrain.reports.loader import read_run
 from geartrain.run.preflight import Preflight
 from geartrain.run.resume import with_resume_point
 from geartrain.run.run import unchecked_copy
 from geartrain.runtime.launch.launch import current_launch
-from geartrain.training.results.loader import read_run
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.trace.run_files import RUN_FILE
 from geartrain.tuning.compare.grid import Grid, Job, folder_name

@@ -21,18 +21,17 @@ from geartrain.common.errors import ConfigurationError, GeartrainError, OutputEr
 from geartrain.common.input_files import changed_files
 from geartrain.common.options import Option
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
-from geartrain.run.resume import CHECKPOINT_DIR
-from geartrain.training.results.loader import (
+from geartrain.reports.loader import (
     BASELINES_FILE,
     GRID_FILE,
-    REPORT_FILE,
     RESULTS_FILE,
     SavedGrid,
     read_baselines,
     read_grid,
 )
+from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.training.results.run_result import ONE_WORKER, Baseline, RunSetup
-from geartrain.training.trace.run_files import RUN_FILE, checksummed_json, pretty_json, to_jsonable
+from geartrain.training.trace.run_files import REPORT_FILE, RUN_FILE, checksummed_json, pretty_json, to_jsonable
 from geartrain.tuning.compare.grid import Adjustments, Grid, RateSearchKey, folder_name, rate_search_key
 from geartrain.tuning.compare.saved_task import check_saved_task_is_trusted
 

@@ -20,6 +20,7 @@ from geartrain.common.output_files import write_files_atomically
 from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.reports.loader import GRID_FILE
 from geartrain.run.arguments import (
     ClusterLike,
     StrategyLike,
@@ -34,7 +35,6 @@ from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, unchecked_copy
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.results.loader import GRID_FILE
 from geartrain.training.task.definition import Task, data_sources, num_eval_samples
 from geartrain.training.task.dry_run import validate_task
 from geartrain.training.task.sharded_batches import ShardedBatches

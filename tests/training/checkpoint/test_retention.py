@@ -11,9 +11,9 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.reports.loader import read_run
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.retention import Retention
-from geartrain.training.results.loader import read_run
 from tests.training.checkpoint.parts import make_checkpoint, saved_steps
 
 

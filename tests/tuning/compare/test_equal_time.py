@@ -10,10 +10,10 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR, Se
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
+from geartrain.reports.loader import read_runs
 from geartrain.reports.verdict import rank_runs
 from geartrain.run.options import RunOptions
 from geartrain.training.early_stopping import ReachedTarget
-from geartrain.training.results.loader import read_runs
 from geartrain.tuning.compare.compare import build_grid
 from geartrain.tuning.compare.runner import run_grid
 from geartrain.tuning.compare.targets import end_of_schedule

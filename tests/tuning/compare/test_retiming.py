@@ -7,11 +7,11 @@ import torch
 import torch.distributed as dist
 
 import geartrain as gt
+from geartrain.reports.loader import read_step_records, read_trace
 from geartrain.simulator.cluster.files import dump_cluster, load_cluster, parse_cluster
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.hooks import StepHooks
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.results.loader import read_step_records, read_trace
 from tests.conformance.cases import SPECIALIZED_TASKS
 from tests.tuning.compare.test_targets import compare
 

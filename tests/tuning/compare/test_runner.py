@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from geartrain.common.errors import ConfigurationError, DeadlockError, NonFiniteLossError, PlacementError, TaskError
+from geartrain.reports.loader import read_run
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
-from geartrain.training.results.loader import read_run
 from geartrain.tuning.compare.runner import describe_outcome, run_grid
 from tests.run_results import with_fields
 from tests.tuning.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from geartrain.common.errors import DeadlockError
+from geartrain.reports.loader import read_runs
 from geartrain.reports.verdict import rank_runs
-from geartrain.training.results.loader import read_runs
 from geartrain.tuning.compare.runner import run_grid
 from tests.tuning.compare.fakes import (
     FakeEngine,

@@ -9,8 +9,8 @@ import torch
 import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
+from geartrain.reports.loader import read_trace
 from geartrain.reports.timeline import build_timeline
-from geartrain.training.results.loader import read_trace
 from geartrain.tuning.compare.compare import parse_seeds
 from geartrain.tuning.compare.runner import run_grid
 from tests.training.task.parts import INPUTS, LABELS, make_task

@@ -11,9 +11,9 @@ from torch.utils.data import IterableDataset, TensorDataset
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import TRAINING_SET_LOSS
+from geartrain.reports.loader import read_runs
 from geartrain.reports.verdict import rank_runs
 from geartrain.strategies import STRATEGY_REGISTRY
-from geartrain.training.results.loader import read_runs
 from geartrain.training.task.dry_run import validate_task
 from geartrain.tuning.compare import targets
 from tests.conformance.cases import SPECIALIZED_TASKS

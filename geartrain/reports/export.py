@@ -18,8 +18,9 @@ from geartrain.common.output_files import output_folder, remove_outputs, write_f
 from geartrain.common.result import as_csv
 from geartrain.common.storage import parse_location, reject_url
 from geartrain.common.written_files import written_files
-from geartrain.training.results.loader import read_runs, read_step_records
+from geartrain.reports.loader import read_runs, read_step_records
 from geartrain.training.results.run_result import RunResult
+from geartrain.training.trackers.summary import is_number, run_config, run_summary
 from geartrain.training.trackers.writers import TRACKER_WRITERS, Point, TrackedRun, import_library
 
 Row = dict[str, Any]
@@ -125,26 +126,6 @@ def _unique_run_names(folders: Iterable[Path]) -> list[str]:
     return ["/".join(path[-depth:]) for path in paths]
 
 
-def run_config(run: RunResult) -> Row:
-    """Return the options by which a tracker lists a run."""
-    return {
-        "strategy": run.setup.label,
-        "cluster": run.setup.cluster,
-        "engine": run.setup.engine,
-        "workers": run.setup.workers,
-        "subject": run.setup.task,
-        "batch": run.setup.samples_per_step,
-        "seed": run.setup.seed,
-    }
-
-
-def run_summary(run: RunResult) -> dict[str, float]:
-    """Return the numbers that sum up a finished run."""
-    values = {**run.record(), "timed_steps": run.timing.timed_steps, "max_bytes_sent": run.traffic.max_bytes_sent}
-    config = run_config(run)
-    return {name: float(value) for name, value in values.items() if _is_number(value) and name not in config}
-
-
 def _step_rows(run: RunResult) -> list[Row]:
     """Return one row per step, counted from 0 as in steps.jsonl. Steps before a resume may have only a loss."""
     services = {rank["rank"] for rank in run.nodes.ranks if rank["role"] != "worker"}
@@ -169,12 +150,8 @@ def _step_rows(run: RunResult) -> list[Row]:
             row[f"eval_{name}"] = value
         for name, values in run.quality.strategy_metrics.items():
             row[f"strategy/{name}"] = values.get(step + 1)
-        rows.append({name: value for name, value in row.items() if _is_number(value)})
+        rows.append({name: value for name, value in row.items() if is_number(value)})
     return rows
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 # --- exporters ---

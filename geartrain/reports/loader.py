@@ -20,8 +20,9 @@ from pydantic import BaseModel, Field
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.input_files import read_bytes, validate_json
 from geartrain.common.storage import wrap_read_errors
+from geartrain.reports.schemas import ArgumentsSchema, StepSchema, TraceSchema
 from geartrain.training.results.run_result import Baseline, RunResult, RunSetup
-from geartrain.training.results.schemas import ArgumentsSchema, Count, StepSchema, TraceSchema
+from geartrain.training.results.schemas import Count
 from geartrain.training.trace.run_files import (
     MAX_RUN_FILE_BYTES,
     RUN_FILE,
@@ -31,7 +32,6 @@ from geartrain.training.trace.run_files import (
 )
 
 RESULTS_FILE = "compare.json"
-REPORT_FILE = "report.html"
 GRID_FILE = "grid.json"
 BASELINES_FILE = "baselines.json"
 
