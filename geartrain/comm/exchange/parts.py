@@ -72,6 +72,13 @@ class ExchangeParts:
         return self.codec.is_lossless and self.exchange.is_lossless and self.aggregator is None
 
     @property
+    def all_reduce_algorithm(self) -> str | None:
+        """The algorithm if the values are all-reduced in place, without a codec. Otherwise None."""
+        if type(self.codec) is Dense and type(self.exchange) is AllReduce:
+            return self.exchange.algorithm
+        return None
+
+    @property
     def has_two_phases(self) -> bool:
         return self.exchange.has_two_phases or self.codec.statistic_reduction is not None
 

@@ -23,7 +23,7 @@ from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.exchange.base import Phases, Reduction
 from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
 from geartrain.comm.exchange.server import SERVER_LOG_NAME
-from geartrain.comm.exchange.transfers import Transfer
+from geartrain.comm.exchange.transfers import Sum, Transfer
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.compute_accounting import cache_op_costs, untimed
 from geartrain.training.core.context import Context
@@ -68,6 +68,15 @@ class _StartedBucket:
     finish: Callable[[], None] | None = None
 
 
+@dataclass(eq=False)
+class _StartedSum:
+    """A plain all-reduce between `Reducer.start` and `Reducer.wait`. `works` is None until it is launched."""
+
+    transfer: Sum
+    members: Members
+    works: list[dist.Work] | None = None
+
+
 class Reducer:
     """Combines buckets across the members of a round, in place.
 
@@ -95,7 +104,12 @@ class Reducer:
         self._ctx = ctx
         self._specs = tuple(specs)
         self._members_can_change = ctx.members_can_change
-        self._states = [self._new_codec_state(index) for index in range(len(specs))]
+        # An all-reduce among fixed members has nothing to encode, agree on or undo, so it bypasses `Reduction`.
+        self._sum_algorithm = None if self._members_can_change else parts.all_reduce_algorithm
+        self._sums: list[_StartedSum] = []
+        self._codec_states: list[CodecState] = []
+        if self._sum_algorithm is None:
+            self._create_codec_states()
         self._feedback = [ErrorFeedback(spec, momentum) if parts.error_feedback else None for spec in specs]
         self._started: list[_StartedBucket] = []
         self._undo: list[Callable[[], None]] = []
@@ -116,6 +130,16 @@ class Reducer:
             self._task = BackgroundCollectives(ctx, ctx.workers, _unused, "exchange", blocks_host=True)
         elif needs_task and ctx.num_workers > 1:
             self._task = BackgroundCollectives(ctx, new_worker_group(ctx), _unused, "exchange")
+
+    @property
+    def _states(self) -> list[CodecState]:
+        """The codec's state for each bucket. A plain all-reduce creates it only on demand."""
+        if not self._codec_states:
+            self._create_codec_states()
+        return self._codec_states
+
+    def _create_codec_states(self) -> None:
+        self._codec_states = [self._new_codec_state(index) for index in range(len(self._specs))]
 
     def _new_codec_state(self, index: int) -> CodecState:
         # Buckets can be in different phases at once, so common generators would make the draws depend on timing.
@@ -148,6 +172,13 @@ class Reducer:
             elif applied_weight != 1:
                 flat.div_(applied_weight)
             return
+        if self._sum_algorithm is not None:
+            if weight == 0:
+                flat.fill_(-0.0)  # see `Reduction.clear`
+            elif weight != applied_weight:
+                flat.mul_(weight / applied_weight)
+            self._start_sum(Sum(flat, self._sum_algorithm), members)
+            return
 
         reduction = self.create_reduction(index, flat, weight, members, applied_weight)
         bucket = _StartedBucket(index, reduction, members, reduction.run(self._parts.exchange))
@@ -157,6 +188,26 @@ class Reducer:
             self._task.start(function=partial(self._complete_in_task, bucket))
         elif self._launches_in_start:
             self._launch(bucket)
+
+    def _start_sum(self, transfer: Sum, members: Members) -> None:
+        started = _StartedSum(transfer, members)
+        self._sums.append(started)
+        if self._task is not None:
+            self._task.start(function=partial(self._sum_in_task, started))
+        elif self._launches_in_start:
+            started.works = transfer.launch(self._ctx, members)
+
+    @torch.no_grad()
+    def _sum_in_task(self, started: _StartedSum, group: dist.ProcessGroup) -> None:
+        started.works = started.transfer.launch(self._ctx, self._members_in_task(started.members, group))
+
+    def _wait_for_sums(self) -> None:
+        sums = self._sums
+        self._sums = []
+        for started in sums:
+            if started.works is None:
+                started.works = started.transfer.launch(self._ctx, started.members)
+            wait_all(started.works)
 
     def create_reduction(
         self, index: int, flat: Tensor, weight: float, members: Members, applied_weight: float
@@ -194,6 +245,7 @@ class Reducer:
         else:
             for bucket in started:
                 self._complete(bucket)
+        self._wait_for_sums()
 
         if self._failure is not None:
             message = self._failure
@@ -235,10 +287,14 @@ class Reducer:
 
     @torch.no_grad()
     def _complete_in_task(self, bucket: _StartedBucket, group: dist.ProcessGroup) -> None:
-        # The task's group stands in for that of all workers. Nothing else uses any other group of members.
-        if not self._members_can_change and bucket.members.group.size() == group.size():
-            bucket.members = replace(bucket.members, group=group)
+        bucket.members = self._members_in_task(bucket.members, group)
         self._complete(bucket)
+
+    def _members_in_task(self, members: Members, group: dist.ProcessGroup) -> Members:
+        # The task's group stands in for that of all workers. Nothing else uses any other group of members.
+        if not self._members_can_change and members.group.size() == group.size():
+            return replace(members, group=group)
+        return members
 
     def _complete(self, bucket: _StartedBucket) -> None:
         """Run the remaining phases of `bucket` one after the other, unless the round has failed."""

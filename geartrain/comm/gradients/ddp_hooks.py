@@ -1,4 +1,4 @@
-"""The step hooks of `ddp` for a codec, an aggregator, or members that can change.
+"""The step hooks of `ddp`. Sparse gradients, a delay and momentum correction are optional parts of them.
 
 Each step is one round of `Context.membership`. If a member is lost, the reducer restores this worker's own gradients,
 and the remaining members exchange them again.
@@ -16,8 +16,11 @@ from torch.optim import Optimizer
 
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer, bucket_specs
+from geartrain.comm.gradients.delay import GradientDelay
 from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
+from geartrain.comm.gradients.sparse_rows import SparseRows
 from geartrain.training.core.buckets import Bucket, BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.compute_accounting import repeatable_hook
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.hyperparameters import sgd_momentum
@@ -29,7 +32,8 @@ class DDPHooks(GradientSyncHooks):
     """Passes the gradient buckets through a `Reducer`.
 
     Args:
-        bucket_size, overlap, momentum_correction: The options of `DDP`.
+        bucket_size, overlap, momentum_correction, delay: The options of `DDP`.
+        sparse_rows: Reduces the sparse gradients, if the model has any.
     """
 
     _reducer: Reducer  # `replace_buckets` sets both
@@ -44,14 +48,20 @@ class DDPHooks(GradientSyncHooks):
         bucket_size: int | None,
         overlap: bool,
         momentum_correction: bool | None,
+        delay: bool,
+        sparse_rows: SparseRows | None,
     ) -> None:
         self._parts = parts
         self._ctx = ctx
         self._loop = loop
-        self._members_can_change = ctx.members_can_change
-        self.needs_own_weight = self._members_can_change or parts.aggregator is not None
+        self._sparse_rows = sparse_rows
+        # Delayed gradients belong to the workers of the step before, so those cannot change.
+        self._members_can_change = ctx.members_can_change and not delay
+        self._is_plain_all_reduce = (
+            parts.all_reduce_algorithm is not None and sparse_rows is None and not self._members_can_change
+        )
         if momentum_correction is None:
-            momentum_correction = parts.error_feedback and bool(sgd_momentum(loop.optimizer))
+            momentum_correction = parts.error_feedback and not delay and bool(sgd_momentum(loop.optimizer))
         self._moved_momentum = None
         self._compresses_momentum = False
         if momentum_correction and parts.codec.aggregation == "pairs":
@@ -62,22 +72,35 @@ class DDPHooks(GradientSyncHooks):
 
         self._layouts: Sequence[BucketLayout] = ()
         layouts = bucket_layouts(trainable_parameters(loop.model), bucket_size)
-        super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=overlap)
-        self.consumes_gradients = bool(self.exchange.gradient_history())
+        self._delay = GradientDelay(loop, layouts) if delay else None
+        super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=overlap and not delay)
+        if delay:
+            self.owns_step = True
+            self.sums_gradients = False
+            self.consumes_gradients = True
+        else:
+            self.needs_own_weight = self._members_can_change or parts.aggregator is not None
+            self.consumes_gradients = bool(self.exchange.gradient_history())
+
         self._started: list[Tensor] = []
         self._applied_weight = 1.0
         self._loss: Tensor | None = None
         self._members: Members | None = None
-        self._membership = ctx.membership(self)
         self._forward_hook = None
-        if not self._members_can_change:
-            self._members = self._membership.start_round()
-        elif overlap and self._is_user_loop:
-            self._forward_hook = loop.model.register_forward_pre_hook(_BeforeForward(self))
+        if self._members_can_change:
+            self._membership = ctx.membership(self)
+            if overlap and self._is_user_loop:
+                self._forward_hook = loop.model.register_forward_pre_hook(_BeforeForward(self))
+        else:
+            self._members = Members(group=ctx.workers, nodes=ctx.nodes[: ctx.num_workers])
 
     def replace_buckets(self, layouts: Sequence[BucketLayout]) -> None:
         """Use new buckets from the next backward pass on. Each parameter keeps its residuals."""
-        super().replace_buckets(layouts)
+        if self._sparse_rows is not None:
+            layouts = self._sparse_rows.take_tables(layouts)
+            self._skip_unused = self._loop.skip_unused and bool(layouts)
+        has_delay = self._delay is not None
+        super().replace_buckets([] if has_delay else layouts)  # a delay has its own buffers
         history = {}
         if self._layouts:
             history = self._history_by_parameter()
@@ -86,7 +109,7 @@ class DDPHooks(GradientSyncHooks):
         specs = bucket_specs(layouts)
         momentum = self._moved_momentum.factor if self._moved_momentum else None
         self._reducer = Reducer(
-            self._parts, self._ctx, specs, background=False, overlap=self._overlap, momentum=momentum
+            self._parts, self._ctx, specs, background=has_delay, overlap=self._overlap, momentum=momentum
         )
         self._momentum = None
         if self._compresses_momentum:
@@ -109,15 +132,35 @@ class DDPHooks(GradientSyncHooks):
         return history
 
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
-        # A collective outside of the round would wait for a lost worker.
-        return None if self._members_can_change else ctx.workers
+        if self._members_can_change:  # A collective outside of the round would wait for a lost worker.
+            return None
+        if self._delay is None:
+            return ctx.workers
+        if self._parts.aggregator is not None:  # It needs each worker's own mean.
+            return None
+        # A new group, so that the all-reduce of token counts does not queue behind the gradients in flight.
+        return ctx.group(range(ctx.num_workers))
+
+    # --- forward and backward ---
 
     def before_forward(self) -> None:
         if self._members is None:
             self._members = self._membership.start_round()
 
     def observe(self, loss: Tensor) -> None:
-        self._loss = loss.detach()
+        if self._members_can_change:
+            self._loss = loss.detach()
+
+    def signal_nonfinite_loss(self, parameter: nn.Parameter, value: Tensor) -> None:
+        if self._sparse_rows is not None and parameter in self._sparse_rows:
+            self._sparse_rows.signal_nonfinite_loss(parameter, value)
+        else:
+            super().signal_nonfinite_loss(parameter, value)
+
+    @repeatable_hook
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        if self._sparse_rows is None or parameter not in self._sparse_rows:
+            super().on_grad_ready(parameter, last=last)
 
     def skip_step(self, optimizer_step: Callable[[], Any]) -> None:
         self.before_forward()
@@ -135,7 +178,6 @@ class DDPHooks(GradientSyncHooks):
             self._applied_weight, items_per_sample = self._loop.loss_weight()
             self._weight *= self._applied_weight * items_per_sample
 
-    @torch.no_grad()
     def _start_bucket(self, bucket: Bucket) -> None:
         index = len(self._started)
         self._started.append(bucket.flat)
@@ -143,13 +185,21 @@ class DDPHooks(GradientSyncHooks):
             self._momentum.apply(index, bucket.flat)
         if self._members is not None:  # Otherwise the loop has bypassed the model's forward, and no round is open.
             self._start_reduction(index, self._members)
+        if self._is_plain_all_reduce and not self._overlap:  # one blocking all-reduce after the other
+            self._reducer.wait()
+
+    def _weight_among(self, members: Members) -> float:
+        return 0.0 if members.rejoined else self._weight
 
     def _start_reduction(self, index: int, members: Members) -> None:
-        weight = 0.0 if members.rejoined else self._weight
+        weight = self._weight_among(members)
         self._reducer.start(index, self._started[index], weight, members, applied_weight=self._applied_weight)
 
     @torch.no_grad()
     def after_backward(self) -> None:
+        if self._delay is not None:
+            self._start_delayed_reduction(self._delay)
+            return
         if not self._sync_started:
             self._begin_sync()
         self._buckets.flush()
@@ -166,13 +216,26 @@ class DDPHooks(GradientSyncHooks):
         self._started.clear()
         if self._moved_momentum is not None:
             self._moved_momentum.check_unchanged()
-        if self._is_user_loop:  # a task removes overflows before the exchange
+        if self._is_user_loop and self.consumes_gradients:  # a task removes overflows before the exchange
             self._clear_history_after_overflow()
+        if self._sparse_rows is not None:
+            self._sparse_rows.commit(self._loop.optimizer)
 
     def _wait(self, members: Members) -> None:
-        self._reducer.wait()
+        # A plain all-reduce is fully launched, so the search for unused parameters can overlap with it.
+        if not self._is_plain_all_reduce:
+            self._reducer.wait()
         if self._skip_unused:
             self._buckets.clear_globally_unused(members.group)
+        if self._is_plain_all_reduce:
+            self._timed_wait(self._reducer.wait)
+        if self._sparse_rows is not None and (self._ctx.num_workers > 1 or self._members_can_change):
+            self._sparse_rows.reduce(
+                members,
+                self._weight_among(members),
+                applied_weight=self._applied_weight,
+                normalizes_weights=self._members_can_change,
+            )
 
     def _complete_among_remaining_members(self) -> None:
         members = self._members
@@ -199,17 +262,80 @@ class DDPHooks(GradientSyncHooks):
             self._reducer.undo_round()
             members = None
 
+    # --- delay ---
+
+    def _start_delayed_reduction(self, delay: GradientDelay) -> None:
+        assert self._members is not None, "a delay has fixed members"
+        delay.current.pack()
+        self.wait_for_transfers()
+        # Start before unpacking, so that the link is idle for as short a time as possible.
+        weight = self._loop.batch_weight()
+        for index, flat in enumerate(delay.current.flats):
+            self._reducer.start(index, flat, weight, self._members)
+        delay.swap()
+
+    def wait_for_transfers(self) -> None:
+        if self._delay is not None:
+            self._reducer.wait()
+            if self._is_user_loop:
+                self._reducer.clear_residuals_after_overflow(self._delay.previous.flats)
+
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        if self._delay is not None and not self._delay.has_update:
+            self._delay.clear_gradients()
+        optimizer_step()
+
+    @property
+    def needs_load_hook(self) -> bool:
+        return self._delay is not None
+
+    def on_weights_loaded(self) -> None:
+        if self._delay is not None:
+            self._delay.has_update = False
+
+    def on_loss_scale_changed(self, factor: float) -> None:
+        if self._delay is not None:
+            self.wait_for_transfers()
+            for flat in self._delay.previous.flats:
+                flat.mul_(factor)
+        super().on_loss_scale_changed(factor)
+
+    def finish(self) -> None:
+        if self._delay is not None:
+            self.wait_for_transfers()
+            self._delay.apply_last()
+
+    # --- state ---
+
+    def state_dict(self) -> dict[str, Any]:
+        self.wait_for_transfers()
+        state = super().state_dict()
+        if self._delay is not None:
+            state.update(self._delay.state_dict())
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.wait_for_transfers()
+        super().load_state_dict(state)
+        if self._delay is not None:
+            self._delay.load_state_dict(state)
+
     def shared_state_dict(self) -> dict[str, Any]:
         """See `SharedState`."""
-        return {
+        state = {
             "model": dict(self._loop.model.state_dict()),
             "optimizer": _optimizer_state_as_lists(self._loop.optimizer),
             "codec": self._reducer.shared_state_dict(),
             "momentum": self._momentum.sums if self._momentum else [],
         }
+        if self._sparse_rows is not None:
+            self._sparse_rows.pack_optimizer_state(state)
+        return state
 
     @torch.no_grad()
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
+        if self._sparse_rows is not None:
+            self._sparse_rows.unpack_optimizer_state(state)
         self._loop.model.load_state_dict(state["model"])
         _load_optimizer_state_from_lists(self._loop.optimizer, state["optimizer"])
         self._reducer.load_shared_state_dict(state["codec"])

@@ -39,6 +39,7 @@ class CompressedMomentum:
         if not sgd_momentum(optimizer):
             raise _unsupported_optimizer_error(optimizer, "torch.optim.SGD with momentum")
 
+    @torch.no_grad()
     def apply(self, index: int, flat: Tensor) -> None:
         """Replace the gradients of a bucket with their velocity."""
         apply_momentum(flat, self.velocities[index], sgd_momentum(self._optimizer))

@@ -1,4 +1,4 @@
-"""The step hooks of `ddp` for a model with `sparse=True` embeddings, of which only the touched rows are sent.
+"""Averages the gradients of `sparse=True` embeddings, of which only the touched rows are sent.
 
 After the dense buckets, the members all-gather how many rows they have of each table, and then the indices and values,
 padded to the largest count. NCCL cannot reduce sparse tensors, so these are ordinary collectives.
@@ -14,8 +14,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from geartrain.comm.gradients.ddp_hooks import DDPHooks
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.membership import Members
@@ -40,26 +40,26 @@ class _Header:
     are_dense: list[bool]
 
 
-class SparseDDPHooks(DDPHooks):
+class SparseRows:
     """Keeps the `tables` out of the buckets, and leaves the mean of their gradients as coalesced sparse tensors.
 
     Args:
         tables: The parameters with sparse gradients, including frozen ones.
         row_dtype: The precision in which rows are sent, or None for their own.
-        args, options: See `DDPHooks`.
     """
 
-    def __init__(
-        self, tables: Collection[nn.Parameter], row_dtype: torch.dtype | None, *args: Any, **options: Any
-    ) -> None:
+    def __init__(self, tables: Collection[nn.Parameter], row_dtype: torch.dtype | None) -> None:
         self._all_tables = set(tables)
         self._row_dtype = row_dtype
         self._tables: list[nn.Parameter] = []  # those that are trained
         self._signal: tuple[nn.Parameter, Tensor] | None = None
         self._means: dict[nn.Parameter, Tensor | None] = {}  # until the round has succeeded on all members
-        super().__init__(*args, **options)
 
-    def replace_buckets(self, layouts: Sequence[BucketLayout]) -> None:
+    def __contains__(self, parameter: nn.Parameter) -> bool:
+        return parameter in self._all_tables
+
+    def take_tables(self, layouts: Sequence[BucketLayout]) -> list[BucketLayout]:
+        """Reduce the tables in `layouts` from now on, and return the layouts of the other parameters."""
         self._tables = []
         dense_layouts = []
         for layout in layouts:
@@ -67,35 +67,28 @@ class SparseDDPHooks(DDPHooks):
             dense = tuple(parameter for parameter in layout.parameters if parameter not in self._all_tables)
             if dense:
                 dense_layouts.append(BucketLayout(dense, boundaries=(0, sum(p.numel() for p in dense))))
-        super().replace_buckets(dense_layouts)
-        self._skip_unused = self._loop.skip_unused and bool(dense_layouts)
+        return dense_layouts
 
-    def signal_nonfinite_loss(self, parameter: nn.Parameter, value: Tensor) -> None:
-        if parameter in self._all_tables:
-            self._signal = (parameter, value)
-        else:
-            super().signal_nonfinite_loss(parameter, value)
+    def signal_nonfinite_loss(self, table: nn.Parameter, value: Tensor) -> None:
+        """See `StepHooks.signal_nonfinite_loss`."""
+        self._signal = (table, value)
 
-    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
-        if parameter not in self._all_tables:
-            super().on_grad_ready(parameter, last=last)
-
-    def after_backward(self) -> None:
-        super().after_backward()
+    def commit(self, optimizer: Optimizer) -> None:
+        """Replace the tables' gradients with the result of the last `reduce`."""
         for table, mean in self._means.items():
             table.grad = mean
         self._means = {}
         self._signal = None
         # On a GPU, SGD's momentum would grow with every step. And its sums must round as on a worker that has rejoined.
         for table in self._tables:
-            state = self._loop.optimizer.state.get(table, {})
+            state = optimizer.state.get(table, {})
             for key, value in state.items():
                 if isinstance(value, Tensor) and value.is_sparse:
                     state[key] = value.coalesce()
 
-    def shared_state_dict(self) -> dict[str, Any]:
-        """See `SharedState`, which holds only dense tensors."""
-        shared = super().shared_state_dict()
+    @staticmethod
+    def pack_optimizer_state(shared: dict[str, Any]) -> None:
+        """Split the sparse tensors of `shared["optimizer"]` into dense ones, which `SharedState` requires."""
         states = shared["optimizer"]["state"]
         shared["sparse_state"] = []
         for index, state in states.items():
@@ -104,22 +97,25 @@ class SparseDDPHooks(DDPHooks):
                 if isinstance(value, Tensor) and value.is_sparse:
                     rows = states[index].pop(key).coalesce()
                     shared["sparse_state"].append([index, key, rows.indices()[0], rows.values(), list(rows.shape)])
-        return shared
 
-    def load_shared_state_dict(self, state: dict[str, Any]) -> None:
+    @staticmethod
+    def unpack_optimizer_state(state: dict[str, Any]) -> None:
+        """Undo `pack_optimizer_state`."""
         for index, key, indices, values, shape in state["sparse_state"]:
             state["optimizer"]["state"][index][key] = _sparse_tensor(indices, values, shape)
-        super().load_shared_state_dict(state)
 
-    def _wait(self, members: Members) -> None:
-        super()._wait(members)
-        if not self._tables or (self._ctx.num_workers == 1 and not self._members_can_change):
+    def reduce(self, members: Members, weight: float, *, applied_weight: float, normalizes_weights: bool) -> None:
+        """Compute the members' weighted mean. The gradients stay unchanged until `commit`, so it can be repeated.
+
+        Args:
+            weight, applied_weight, normalizes_weights: See `Reduction`.
+        """
+        if not self._tables:
             return
-        weight = 0.0 if members.rejoined else self._weight
         own_rows = [_touched_rows(table.grad) if weight else None for table in self._tables]
         headers = self._gather_headers(weight, own_rows, members.group)
-        scale = weight / self._applied_weight if weight else 0.0
-        if self._members_can_change and weight:
+        scale = weight / applied_weight if weight else 0.0
+        if normalizes_weights and weight:
             scale /= sum(header.weight for header in headers)
 
         for index, (table, rows) in enumerate(zip(self._tables, own_rows, strict=True)):

@@ -17,10 +17,9 @@ from geartrain.training.core.strategy_options import Range, Size
 if TYPE_CHECKING:
     from torch import nn
 
-    from geartrain.training.core.buckets import BucketLayout
+    from geartrain.comm.gradients.sparse_rows import SparseRows
     from geartrain.training.core.exchange_timer import StepSplit
     from geartrain.training.strategy_api import (
-        BucketExchange,
         Context,
         Service,
         StepHooks,
@@ -192,39 +191,35 @@ class DDP(ExchangeOptions, WholeModelStrategy):
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.comm.gradients.ddp_hooks import DDPHooks
-        from geartrain.comm.gradients.delayed_hooks import DelayedHooks
-        from geartrain.comm.gradients.grad_reduce import make_grad_reducer
-        from geartrain.training.strategy_api import bucketed_hooks
+        from geartrain.training.core.hooks import NoOpHooks, TaskLoop
 
         self._reject_checkpointing_in_attach()
-        sparse_hooks = self._attach_to_sparse_model(ctx, loop)
-        if sparse_hooks is not None:
-            return sparse_hooks
-        if self.delay:
-            return DelayedHooks(self.exchange_parts, ctx, loop, bucket_size=self.bucket_size)
-        algorithm = self.all_reduce_algorithm
-        if ctx.members_can_change or (algorithm is None and ctx.num_workers > 1):
-            return DDPHooks(
-                self.exchange_parts,
-                ctx,
-                loop,
-                bucket_size=self.bucket_size,
-                overlap=self.overlap,
-                momentum_correction=self.momentum_correction,
-            )
+        sparse_rows = self._sparse_rows(loop)
+        parts = self.exchange_parts
+        momentum_correction = self.momentum_correction
+        is_alone = ctx.num_workers == 1 and not ctx.members_can_change
+        if is_alone and sparse_rows is None and not self.delay:
+            if not isinstance(loop, TaskLoop):
+                return NoOpHooks()
+            # A task keeps its buckets, so that its step time is that of several workers minus communication.
+            parts = DDP().exchange_parts
+            momentum_correction = False
+        return DDPHooks(
+            parts,
+            ctx,
+            loop,
+            bucket_size=self.bucket_size,
+            overlap=self.overlap,
+            momentum_correction=momentum_correction,
+            delay=bool(self.delay),
+            sparse_rows=sparse_rows,
+        )
 
-        # A plain all-reduce among fixed workers has nothing to agree on, encode or undo.
-        def make_exchange(layouts: Sequence[BucketLayout]) -> BucketExchange:
-            assert algorithm is not None, "a single worker exchanges nothing"
-            return make_grad_reducer(ctx, algorithm, overlap=self.overlap)
-
-        return bucketed_hooks(ctx, loop, make_exchange, bucket_size=self.bucket_size, overlap=self.overlap)
-
-    def _attach_to_sparse_model(self, ctx: Context, loop: TrainingLoop) -> StepHooks | None:
-        """Return the hooks for a model with `sparse=True` embeddings, or None for any other model."""
+    def _sparse_rows(self, loop: TrainingLoop) -> SparseRows | None:
+        """Return what reduces the gradients of `sparse=True` embeddings, or None if the model has none."""
         import torch
 
-        from geartrain.comm.gradients.sparse_rows import SparseDDPHooks
+        from geartrain.comm.gradients.sparse_rows import SparseRows
         from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients, reject_sparse_gradients
 
         if self.needs_dense_gradients:
@@ -233,16 +228,9 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         names = modules_with_sparse_gradients(loop.model, include_frozen=True)  # a task may unfreeze them
         if not names:
             return None
-        return SparseDDPHooks(
-            [loop.model.get_submodule(name).get_parameter("weight") for name in names],
-            {"fp16": torch.float16, "bf16": torch.bfloat16}.get(str(self.codec)),
-            self.exchange_parts,
-            ctx,
-            loop,
-            bucket_size=self.bucket_size,
-            overlap=self.overlap,
-            momentum_correction=False,
-        )
+        tables = [loop.model.get_submodule(name).get_parameter("weight") for name in names]
+        row_dtype = {"fp16": torch.float16, "bf16": torch.bfloat16}.get(str(self.codec))
+        return SparseRows(tables, row_dtype)
 
     def hint(
         self, model: nn.Module, split: StepSplit, num_workers: int, task: Task | None = None, steps: int | None = None

@@ -385,13 +385,16 @@ class GradientSyncHooks(StepHooks):
 
     def wait_for_all(self) -> None:
         """Block until all gradients are synchronized."""
-        if self.timer is None:
-            self.exchange.wait()
-        else:
-            self.timer.time_wait(self.exchange.wait)
+        self._timed_wait(self.exchange.wait)
         self._sync_started = False
         if self._is_user_loop:  # a task removes overflows before the exchange
             self._clear_history_after_overflow()
+
+    def _timed_wait(self, wait: Callable[[], None]) -> None:
+        if self.timer is None:
+            wait()
+        else:
+            self.timer.time_wait(wait)
 
     def _clear_history_after_overflow(self) -> None:
         # A gradient scaler skips this step. If a residual kept the infinity, it would skip all later ones too.
