@@ -139,9 +139,7 @@ class ABSSGD(Strategy):
         scale = self.lr_scale_for(task.build_optimizer(task.build_model(0)))
         if self.lr_scale is not None or scale == 1:
             return ()
-        return (
-            f"momentum makes late gradients unstable, so lr_scale is {scale:g}; give 1 to keep the task's learning rate",
-        )
+        return (f"momentum makes late gradients unstable, so lr_scale is {scale:g}; give 1 to keep the learning rate",)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return ABSSGDWorker(self, ctx, task)

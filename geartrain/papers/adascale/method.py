@@ -342,7 +342,7 @@ class _AdaScaleGainMeter:
 
 
 class AdaScaleHooks(GradientSyncHooks):
-    """Step hooks for AdaScale. They expose the learning-lr `gain`, and `progress` in small-batch steps."""
+    """Step hooks for AdaScale. They expose the learning-rate `gain`, and `progress` in small-batch steps."""
 
     def __init__(self, strategy: AdaScale, ctx: Context, loop: TrainingLoop) -> None:
         parameters = trainable_parameters(loop.model)

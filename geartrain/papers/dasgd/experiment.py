@@ -33,7 +33,7 @@ S_SGD = "ddp:overlap=false,bucket_size=none"
 
 @dataclass(frozen=True)
 class OneCycle:
-    """The authors' schedule: up from a hundredth of the learning rate in the first quarter, and then down to it again."""
+    """The authors' schedule: up from a hundredth of the learning rate in the first quarter, and then down again."""
 
     def __call__(self, progress: float) -> float:
         return 0.01 + 0.99 * min(progress / 0.25, (1 - progress) / 0.75)

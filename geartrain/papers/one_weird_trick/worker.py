@@ -49,7 +49,7 @@ class ShardedHeadWorker(ParallelWorker):
     """Trains a data-parallel backbone and a tensor-parallel classifier head, which runs on one sub-batch at a time.
 
     Args:
-        head_lr_scale: Learning lr multiplier for updates between sub-batches. None is 1 / their number.
+        head_lr_scale: Learning rate multiplier for updates between sub-batches. None is 1 / their number.
     """
 
     def __init__(self, ctx: Context, task: Task, layout: ParallelLayout, head_lr_scale: float | None) -> None:

@@ -139,7 +139,7 @@ def run_values(run: RunResult) -> dict[str, float]:
 
 
 def task_values(task: Task, steps: int) -> dict[str, float]:
-    """Return what a task's first steps hardly show: its model, its optimizer's options and its learning rates over `steps`."""
+    """Return what a task's first steps hardly show: its model, optimizer options and learning rates over `steps`."""
     model = task.build_model(0)
     values = {
         "parameters": float(sum(parameter.numel() for parameter in model.parameters())),

@@ -33,7 +33,7 @@ def find_payoff(
     baselines: Sequence[Timeable] = ("ddp",),
     factors: Sequence[float] = (),
 ) -> TodayComparison:
-    """Compare a method with the fastest of `baselines`, while one property of the cluster changes. Both sides are tuned.
+    """Compare a method with the fastest of `baselines`, as one property of the cluster changes. Both sides are tuned.
 
     Args:
         job: The paper's setting.

@@ -298,7 +298,7 @@ class Outcome:
         return math.isfinite(max(self.steps(name)))
 
     def _lengthen(self, lab: Lab, name: str, allowed_steps: float) -> bool:
-        """Train a method again at its learning rate, for twice as many steps if they are allowed. Return whether it got more.
+        """Train a method again at its learning rate, for twice as many steps if allowed. Return whether it got more.
 
         It cannot just continue, because its learning rate has decayed. Nor does it get all allowed steps at once: the
         later decay would delay the target, and so punish cheap steps.

@@ -56,7 +56,7 @@ class SharedTraining:
             self.tuned[batch] = found
 
     def _tune(self, batch: int, best_scale: float) -> TunedBatch | None:
-        """Double or halve the learning rate until both neighbors of the best have lost. Return None if it misses the target."""
+        """Double or halve the learning rate until both neighbors are worse. Return None if it misses the target."""
         results = {best_scale: self._train(batch, best_scale, self._trials.job.max_steps)}
         while len(results) < _MAX_RATES:
             untried = [scale for scale in (2 * best_scale, best_scale / 2) if scale not in results]

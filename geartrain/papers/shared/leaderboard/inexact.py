@@ -241,7 +241,7 @@ class Tuner:
         return [*points, *starts]
 
     def _predicted_points(self, network: NamedNetwork) -> list[TuningPoint]:
-        """Return all points with the learning rate of exact training that can be predicted, the most promising first."""
+        """Return all predictable points with the learning rate of exact training, the most promising first."""
         expected = {}
         for variant in self._method.variants():
             for batch in self._batches:
