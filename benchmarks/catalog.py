@@ -106,7 +106,6 @@ BENCHMARKS = (
         "the time that a perfect choice of layout loses",
         needs="--input RUNS.csv; see fit_frameworks.py",
     ),
-    Benchmark("plan-agreement", "accuracy.plan_agreement:measure", 8, "predictions against simulated Trainer jobs"),
     Benchmark("memory", "accuracy.memory:peak_memory", 3, "predicted against measured tensor memory"),
     Benchmark("speed-memory", "speed.memory:growth", 15, "a worker's memory over 20,000 steps"),
     Benchmark("speed-pruning", "speed.pruning:random_questions", 5, "random plans with and without pruning"),

@@ -6,6 +6,7 @@ import runpy
 import subprocess
 import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from hypothesis import Phase, example, given, settings
@@ -21,6 +22,7 @@ from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK
 from tests.planning.cli.test_plan import run
 from tests.planning.test_job_length import LAYERS, write_records
 from tests.printed_text import unwrapped
+from tests.runtime.launch.launching import free_port
 
 LORA = {"workload": "qwen3-8b", "lora": True, "seq_len": 2048}
 
@@ -267,10 +269,10 @@ def write_job(tokenizer, tmp_path, monkeypatch):
     AcceleratorState._reset_state(reset_partial_state=True)
 
 
-def tiny_model(head, model_type, **values):
+def tiny_model(head, model_type, vocab_size=8):
     import transformers
 
-    config = transformers.AutoConfig.for_model(model_type, **LAYERS, vocab_size=8, decoder_start_token_id=0, **values)
+    config = transformers.AutoConfig.for_model(model_type, **LAYERS, vocab_size=vocab_size, decoder_start_token_id=0)
     return getattr(transformers, f"AutoModelFor{head}").from_config(config)
 
 
@@ -322,25 +324,65 @@ def test_copy_that_cannot_be_downloaded_gets_the_dimensions_of_its_original():
             load_hf_config("somebody/Llama-3.1-8B-pruned")
 
 
+def run_launch_script(folder, *arguments):
+    """Run the plan's train.sh with its real launcher, on the CPU."""
+    environ = {
+        **os.environ,
+        "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]]),
+        "PYTHONPATH": str(Path(__file__).parents[2]),
+        "PET_MASTER_PORT": str(free_port()),
+        "CUDA_VISIBLE_DEVICES": "-1",
+    }
+    subprocess.run(["sh", "train.sh", *arguments], cwd=folder, env=environ, check=True)
+
+
+@pytest.mark.extended
+@pytest.mark.multi
+@pytest.mark.timeout(300)
+@pytest.mark.filterwarnings("ignore")
+def test_dry_run_trains_without_weights_or_data_and_saves_nothing(write_job, tmp_path, capfd):
+    _, script = write_job(tiny_model("CausalLM", "llama", vocab_size=100), [{"text": "a b c"}] * 8)
+    (tmp_path / "model.safetensors").unlink()
+    Path(script["read_settings"]("job.json")["data"]).unlink()
+    run_launch_script(tmp_path, "--dry-run")
+    assert "train_loss" in capfd.readouterr().out
+    assert not list(tmp_path.glob("trained/*"))
+
+
 @pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("lora", [True, False])
-def test_written_script_saves_whole_trained_weights_under_fsdp(lora, tokenizer, tmp_path, monkeypatch):
+@pytest.mark.multi
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("framework", "lora"),
+    [("transformers", True), ("transformers", False), pytest.param("deepspeed", False, marks=pytest.mark.newest_torch)],
+)
+def test_written_script_saves_whole_trained_weights_when_sharded(framework, lora, tokenizer, tmp_path, monkeypatch):
     from safetensors.torch import load_file
 
-    sharded = replace(LAYOUTS_BY_FRAMEWORK["transformers"], supports=lambda layout: layout.dp_shard == 2)
-    monkeypatch.setitem(LAYOUTS_BY_FRAMEWORK, "transformers", sharded)
+    space = LAYOUTS_BY_FRAMEWORK[framework]
+    sharded = replace(space, shardings=("zero3",), supports=lambda layout: layout.dp_shard == 2)
+    monkeypatch.setitem(LAYOUTS_BY_FRAMEWORK, framework, sharded)
     model = tiny_model("CausalLM", "llama")
     model.save_pretrained(tmp_path)
     tokenizer.save_pretrained(tmp_path)
     data = write_records(tmp_path, [{"text": "a b c"}] * 16)
-    for name, text in gt.plan(
-        str(tmp_path), lora=lora, seq_len=16, data=data, batch=2, gpu="2xa100"
-    ).config_files.items():
+    job = {"lora": lora, "seq_len": 16, "dtype": "fp32", "batch": 2, "gpu": "2xa100"}
+    emit = "deepspeed" if framework == "deepspeed" else "accelerate"
+    files = dict(gt.plan(str(tmp_path), data=data, emit=emit, **job).config_files)
+    files["train.py"] = "import tests.planning.emit.cpu_backend\n" + files["train.py"]
+    if framework == "deepspeed":
+        monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+        shard_pattern = "*_optim_states.pt"
+    else:
+        files["accelerate.yaml"] += f"main_process_port: {free_port()}\n"
+        shard_pattern = "optimizer_0/*.distcp"
+    for name, text in files.items():
         (tmp_path / name).write_text(text)
-    monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
-    subprocess.run("geartrain simulate --gpu 2xa100 --out kept -- sh train.sh", shell=True, cwd=tmp_path, check=True)
-    (path,) = tmp_path.glob("kept/**/trained/*.safetensors")
+
+    run_launch_script(tmp_path)
+
+    assert len(list(tmp_path.rglob(shard_pattern))) == 2
+    (path,) = tmp_path.glob("trained/*.safetensors")
     if lora:
         adapters = load_file(path)
         assert len(adapters) == 14 and all(weight.any() and min(weight.shape) == 16 for weight in adapters.values())

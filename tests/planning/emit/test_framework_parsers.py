@@ -55,7 +55,7 @@ def write_plan(folder, target_name, model, layout):
 
 def script_arguments(folder, layout, *arguments):
     """Check the world size with torchrun's parser, and return the arguments of the training script."""
-    ranks, command, _ = torchrun_launch(folder, *arguments)
+    ranks, command = torchrun_launch(folder, *arguments)
     assert ranks == layout.ranks
     return command[2:] if command[0] == "-m" else command[1:]
 
@@ -169,7 +169,7 @@ def test_accelerate_and_trainer_load_the_configs(layout, tmp_path, monkeypatch):
     assert LoraConfig(**configs["lora_config"]).r == 8
     assert BitsAndBytesConfig(**configs["quantization_config"]).quantization_method() == "nf4"
 
-    parsed = launch.launch_command_parser().parse_args(capture_launch(tmp_path, "accelerate", "train.py")[0][1:])
+    parsed = launch.launch_command_parser().parse_args(capture_launch(tmp_path, "accelerate", "train.py")[1:])
     args = launch._validate_launch_command(parsed)[0]
     assert (args.num_processes, args.mixed_precision, args.use_fsdp) == (layout.ranks, "bf16", layout.dp_shard > 1)
     checkpointing = trainer.gradient_checkpointing

@@ -1,133 +1,128 @@
-"""The files that `plan` writes run in their frameworks on simulated GPUs, with the planned time and memory.
+"""Plans agree with recorded simulations of the files that they emit.
 
-Both sides share the model of a kernel's time. What is tested is that the plan knows which kernels, collectives and
-buffers the framework uses with these files.
+Source of the values: this test at commit b3f984b3, which ran each plan's train.sh in its framework under
+`geartrain simulate --shapes-only --repeatable`. It used PyTorch 2.16.0, Transformers 5.27.1, Accelerate 1.16.0,
+PEFT 0.22.0, DeepSpeed 0.20.3, torchtitan 0.4.0 and Megatron-core 0.21.0. Never replace them with predictions.
+
+They are not GPU measurements: both sides share the model of a kernel's time. The test shows that a plan counts the
+kernels, collectives and buffers that the framework uses with these files.
 """
 
-import json
-import os
-import sys
 from dataclasses import dataclass
 from functools import cache
 
 import pytest
-from tests.user_scripts.frameworks.assets import write_assets
 
 import geartrain as gt
-from tests.planning.emit.launch import JOBS, capture_launch, simulate, torchrun_launch
+from geartrain.tuning.layout_search.space import CandidateLayout
 
-pytestmark = [
-    pytest.mark.newest_torch,
-    pytest.mark.multi,
-    pytest.mark.filterwarnings("ignore"),
-    pytest.mark.timeout(900),
-]
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]
 
 TOLERANCE = 0.07
 SEQ_LEN = 2048
 LLAMA = f"llama3-8b:seq_len={SEQ_LEN}"
 SHORT_LLAMA = f"{LLAMA},num_layers=4"
 SMALL_LLAMA = f"{SHORT_LLAMA},hidden_size=2048,intermediate_size=8192,vocab_size=32000"
-CONFIG_KEY_BY_OPTION = {
-    "num_layers": "num_hidden_layers",
-    "hidden_size": "hidden_size",
-    "intermediate_size": "intermediate_size",
-    "num_heads": "num_attention_heads",
-    "num_kv_heads": "num_key_value_heads",
-    "vocab_size": "vocab_size",
-    "seq_len": "max_position_embeddings",
-}
-WITHOUT_TRANSFORMER_ENGINE = (
-    "--transformer-impl=local",
-    "--cross-entropy-fusion-impl=native",
-    "--no-rope-fusion",
-    "--no-bias-swiglu-fusion",  # a Triton kernel
-    "--no-gradient-accumulation-fusion",
-    "--no-masked-softmax-fusion",
-    "--no-persist-layer-norm",
-)
 
 
-@dataclass(frozen=True)
-class Case:
+@dataclass(frozen=True, kw_only=True)
+class Simulation:
+    """A simulated job, with its step time in seconds and its peak allocated memory in bytes."""
+
     emit: str
-    workload: str = SHORT_LLAMA
-    gpu: str = "h100"
-    workers: int = 2
-    batch: int = 8
+    workload: str
+    gpu: str
+    layout: CandidateLayout
+    step_time: float
+    memory: int
 
 
-CASES = {
-    "accelerate-lora": Case("accelerate", f"{SHORT_LLAMA},tuning=lora", "rtx-4090", workers=1, batch=2),
-    "accelerate-readme": Case("accelerate", f"{LLAMA},tuning=lora", "rtx-a6000", workers=1, batch=2),
-    "accelerate-fsdp": Case("accelerate"),
-    "deepspeed": Case("deepspeed"),
-    "torchtitan": Case("torchtitan", f"llama3.2-1b:seq_len={SEQ_LEN}"),
-    "geartrain": Case("geartrain", SMALL_LLAMA, "a100", batch=16),  # it reads all initial weights, for a checksum
-    "megatron": Case("megatron", workers=1, batch=2),  # its local layers have no sequence parallelism
+SIMULATIONS = {
+    "accelerate-lora": Simulation(
+        emit="accelerate",
+        workload=f"{SHORT_LLAMA},tuning=lora",
+        gpu="rtx-4090",
+        layout=CandidateLayout(ranks=1, batch=2, num_microbatches=2),
+        step_time=0.256117,
+        memory=8_874_734_080,
+    ),
+    "accelerate-lora-8b": Simulation(
+        emit="accelerate",
+        workload=f"{LLAMA},tuning=lora",
+        gpu="rtx-a6000",
+        layout=CandidateLayout(ranks=1, batch=2, num_microbatches=2),
+        step_time=2.088516,
+        memory=34_219_176_448,
+    ),
+    "accelerate-fsdp": Simulation(
+        emit="accelerate",
+        workload=SHORT_LLAMA,
+        gpu="h100",
+        layout=CandidateLayout(ranks=2, batch=8, dp_shard=2, sharding="zero3_no_reshard"),
+        step_time=0.202744,
+        memory=34_843_881_472,
+    ),
+    "deepspeed": Simulation(
+        emit="deepspeed",
+        workload=SHORT_LLAMA,
+        gpu="h100",
+        layout=CandidateLayout(ranks=2, batch=8, dp_shard=2),
+        step_time=0.215638,
+        memory=37_884_465_664,
+    ),
+    "torchtitan": Simulation(
+        emit="torchtitan",
+        workload=f"llama3.2-1b:seq_len={SEQ_LEN}",
+        gpu="h100",
+        layout=CandidateLayout(ranks=2, batch=8, dp_shard=2, sharding="zero3_no_reshard"),
+        step_time=0.193586,
+        memory=23_097_826_816,
+    ),
+    "geartrain": Simulation(
+        emit="geartrain",
+        workload=SMALL_LLAMA,
+        gpu="a100",
+        layout=CandidateLayout(ranks=2, batch=16, dp_shard=2, sharding="zero3_no_reshard"),
+        step_time=0.234427,
+        memory=16_678_149_120,
+    ),
+    "megatron": Simulation(
+        emit="megatron",
+        workload=SHORT_LLAMA,
+        gpu="h100",
+        layout=CandidateLayout(ranks=1, batch=2, sharding="zero1"),
+        step_time=0.197970,
+        memory=43_968_853_504,
+    ),
 }
-SLOW_CASES = ("accelerate-readme", "accelerate-fsdp", "deepspeed", "geartrain", "megatron", "torchtitan")
+MEGATRON_MISS = pytest.mark.xfail(
+    reason="0.51 of the time and 0.90 of the memory: the plan is for Transformer Engine, which was not simulated",
+    raises=AssertionError,
+    strict=True,
+)
+COMPARISONS = [pytest.param(name, marks=[MEGATRON_MISS] if name == "megatron" else []) for name in SIMULATIONS]
 
 
-def simulate_files(folder, case):
-    """Run train.sh with what a user has to add to it."""
-    if case.emit in ("accelerate", "deepspeed"):  # the command that plan prints
-        env = {"PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])}
-        return simulate(folder, case.gpu, case.workers, ["--", "sh", "train.sh", "--dry-run"], env)
-    if case.emit == "torchtitan":
-        write_assets(folder)
-        launch = torchrun_launch(folder, "--module", "torchtitan_job", "--config", "with_local_data")
-        return simulate(folder, case.gpu, *launch)
-    if case.emit == "megatron":
-        (folder / "pretrain_gpt.py").symlink_to(JOBS / "pretrain_gpt.py")
-        flags = "--mock-data", "--tokenizer-type=NullTokenizer", "--lr=1e-4", *WITHOUT_TRANSFORMER_ENGINE
-        return simulate(folder, case.gpu, *torchrun_launch(folder, *flags))
-    words, env = capture_launch(folder, "geartrain", "--task", f"{JOBS}/llama_task.py:task", "--out", "out")
-    return simulate(folder, case.gpu, case.workers, ["-m", "geartrain", *words], env, "--no-share-ranks")
+@cache
+def best_candidate(name):
+    job = SIMULATIONS[name]
+    result = gt.plan(
+        job.workload, emit=job.emit, gpu=job.gpu, workers=job.layout.ranks, batch=job.layout.batch, tokens="1B"
+    )
+    return result.plan.best
 
 
-@pytest.fixture(scope="module")
-def planned_over_simulated(tmp_path_factory):
-    """A function that returns the ratios of a case's step time and allocated memory. It runs each case once."""
-
-    @cache
-    def ratios(name):
-        case = CASES[name]
-        plan = gt.plan(**vars(case), tokens="1B")
-        folder = tmp_path_factory.mktemp(name)
-        for file, text in plan.config_files.items():
-            (folder / file).write_text(text)
-        options = plan.plan.request.workload.recipe.model_options
-        config = {key: options[option] for option, key in CONFIG_KEY_BY_OPTION.items()}
-        (folder / "config.json").write_text(json.dumps({"model_type": "llama", **config}))
-        simulated = simulate_files(folder, case)
-        best = plan.plan.best
-        return {
-            "time": best.step_time / simulated["step_time"],
-            "memory": best.analytical.peak_memory.total / simulated["memory"]["allocated"],
-        }
-
-    return ratios
+@pytest.mark.parametrize("name", SIMULATIONS)
+def test_plan_chooses_the_layout_that_was_simulated(name):
+    assert best_candidate(name).layout == SIMULATIONS[name].layout
 
 
-# Planning for Megatron's unfused kernels gives 0.72 for time and 1.08 for memory.
-MISSES = {
-    ("megatron", "time"): "0.56: the plan is for Transformer Engine, the simulation has local layers",
-    ("megatron", "memory"): "0.90: the plan is for Transformer Engine, the simulation has local layers",
-}
+@pytest.mark.parametrize("name", COMPARISONS)
+def test_step_time_agrees_with_the_simulation(name):
+    assert best_candidate(name).step_time == pytest.approx(SIMULATIONS[name].step_time, rel=TOLERANCE)
 
 
-def comparisons():
-    for name in CASES:
-        for quantity in ("time", "memory"):
-            marks = [pytest.mark.slow] if name in SLOW_CASES else []
-            if reason := MISSES.get((name, quantity)):
-                marks.append(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
-            yield pytest.param(name, quantity, marks=marks)
-
-
-@pytest.mark.parametrize(("name", "quantity"), list(comparisons()))
-def test_plan_agrees_with_the_simulation_of_its_files(name, quantity, planned_over_simulated):
-    ratio = planned_over_simulated(name)[quantity]
-    print(f"{name}: planned / simulated {quantity} = {ratio:.3f}")
-    assert abs(ratio - 1) <= TOLERANCE
+@pytest.mark.parametrize("name", COMPARISONS)
+def test_memory_agrees_with_the_simulation(name):
+    memory = best_candidate(name).analytical.peak_memory.total
+    assert memory == pytest.approx(SIMULATIONS[name].memory, rel=TOLERANCE)

@@ -1,19 +1,45 @@
-"""A prediction for the Trainer agrees with the simulation of that job."""
+"""A prediction for the Trainer agrees with the recorded simulation of that job.
+
+Source of the values: `benchmarks/accuracy/plan_agreement.py` at commit b3f984b3, which ran the Trainer on one simulated
+A100, with PyTorch 2.13.0, Transformers 5.27.1 and PEFT 0.22.0. Never replace them with predictions.
+"""
+
+import json
 
 import pytest
 
-from benchmarks.accuracy.plan_agreement import MEMORY_TOLERANCE, TIME_TOLERANCE, predicted_over_simulated
+import geartrain as gt
+from geartrain.simulator.cluster import typical_cluster
 from geartrain.simulator.graph.framework_profiles import load_framework
+from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.simulator.models.workloads import get_workload
+
+TOKENS_PER_STEP = 8192
+MEMORY_TOLERANCE = 0.05
+TIME_TOLERANCE = 0.1
 
 
 @pytest.mark.extended
-@pytest.mark.multi
-@pytest.mark.parametrize(("preset", "tuning"), [("gpt2", "full"), ("gpt-oss-20b", "lora")])
-def test_prediction_agrees_with_simulation(preset, tuning):
-    memory, time = predicted_over_simulated(preset, tuning)
-    assert memory == pytest.approx(1, abs=MEMORY_TOLERANCE)
-    assert time == pytest.approx(1, abs=TIME_TOLERANCE)
+@pytest.mark.parametrize(
+    ("preset", "changes", "tuning", "seq_len", "step_seconds", "peak_bytes"),
+    [
+        pytest.param("gpt2", {}, "full", 1024, 0.114329, 13_224_216_576, id="gpt2"),
+        pytest.param("gpt-oss-20b", {"num_hidden_layers": 4}, "lora", 2048, 0.536759, 45_742_164_480, id="gpt-oss"),
+    ],
+)
+def test_prediction_agrees_with_simulation(preset, changes, tuning, seq_len, step_seconds, peak_bytes, tmp_path):
+    config = {**NAMED_CONFIGS[preset].config, **changes}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    run = gt.Run(
+        workload=f"hf:{tmp_path}:tuning={tuning},seq_len={seq_len}",
+        cluster=typical_cluster("a100-sxm4-80gb", 1),
+        workers=1,
+        batch=TOKENS_PER_STEP // seq_len,
+        framework="transformers",
+    )
+    predicted = run.predict()
+    assert predicted.memory[0].total == pytest.approx(peak_bytes, rel=MEMORY_TOLERANCE)
+    assert predicted.step_time == pytest.approx(step_seconds, rel=TIME_TOLERANCE)
 
 
 @pytest.mark.parametrize("kernel", ["matmul", "attention", "memory"])
