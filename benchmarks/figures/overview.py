@@ -22,11 +22,11 @@ def draw_search() -> alt.LayerChart:
     task = f"{ROOT / 'examples/my_task.py'}:task"
     search = gt.search(task=task, cluster=ROOT / "examples/cluster.toml", workers=4, target_loss=0.8)
     bars = []
-    for trial in search.trials:
-        time = trial.statistics("time_to_target")
+    for entry in search.entries:
+        time = entry.statistics("time_to_target")
         if time is not None:
-            name = "one worker" if trial.workers == 1 else trial.strategy
-            color = GREEN if trial == search.winner else GRAY
+            name = "one worker" if entry.workers == 1 else entry.strategy
+            color = GREEN if entry == search.winner else GRAY
             bars.append({"name": name, "ms": 1000 * time.mean, "label": format_time(time.mean), "color": color})
     x = alt.X("ms:Q", title="simulated ms to the same loss, each tuned", axis=alt.Axis(tickCount=5))
     rows = alt.Chart({"values": bars}).encode(y=alt.Y("name:N", axis=None, sort=None))

@@ -13,8 +13,8 @@ import numpy as np
 from geartrain.common.units import format_bandwidth
 from geartrain.reports.charts import ChartAxis, LineSeries, line_chart
 from geartrain.reports.comparison_figures import LineStyles
+from geartrain.reports.entries import Entry
 from geartrain.reports.learning_curves import axis_title
-from geartrain.reports.trials import Trial
 from geartrain.reports.verdict import Verdict
 from geartrain.reports.views import FigureView
 from geartrain.simulator.cluster.spec import LinkSpec
@@ -42,7 +42,7 @@ def bandwidth_sweeps(verdicts: Sequence[Verdict]) -> list[list[BandwidthVerdict]
     """
     groups: dict[str, list[BandwidthVerdict]] = {}
     for verdict in verdicts:
-        split = _split_off_bandwidth(verdict.trials[0].runs[0])
+        split = _split_off_bandwidth(verdict.entries[0].runs[0])
         if split is not None:
             bandwidth, rest = split
             groups.setdefault(rest, []).append(BandwidthVerdict(bandwidth, verdict))
@@ -100,7 +100,7 @@ def find_crossovers(sweep: Sequence[BandwidthVerdict]) -> Iterator[Crossover]:
         above = high.verdict.scope.ranked[0]
         leads = []
         for point in (low, high):
-            times = {trial.strategy: trial.statistics("time_to_target") for trial in point.verdict.ranking}
+            times = {entry.strategy: entry.statistics("time_to_target") for entry in point.verdict.ranking}
             if (first := times.get(below)) and (second := times.get(above)):
                 leads.append(second.mean - first.mean)
         if below in winners and len(leads) == 2 and leads[0] > 0:
@@ -130,43 +130,43 @@ def _describe_outcome(point: BandwidthVerdict) -> str:
 
 def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> alt.LayerChart:
     """Return the time to target against bandwidth, with a ring around each verdict's winner."""
-    trials_by_line: dict[tuple[str, int], list[tuple[float, Trial]]] = {}
+    entries_by_line: dict[tuple[str, int], list[tuple[float, Entry]]] = {}
     winners = []
     for point in sweep:
-        for trial in filter(None, [*point.verdict.trials, point.verdict.one_worker]):
-            trials_by_line.setdefault((trial.strategy, trial.workers), []).append((point.bandwidth, trial))
+        for entry in filter(None, [*point.verdict.entries, point.verdict.one_worker]):
+            entries_by_line.setdefault((entry.strategy, entry.workers), []).append((point.bandwidth, entry))
         if point.verdict.winner is not None:
             time = point.verdict.ranking[0].statistics("time_to_target")
             if time is not None:
                 winners.append((point.bandwidth, time.mean))
 
     series: list[LineSeries] = []
-    for trials in trials_by_line.values():
-        series += _line_segments(trials, styles)
+    for entries in entries_by_line.values():
+        series += _line_segments(entries, styles)
     # The legend keeps a strategy that has no point, so that its absence is not overlooked.
     drawn = {line.name for line in series if line.points}
     series = [line if line.name in drawn else replace(line, name=f"{line.name} (not reached)") for line in series]
 
-    first = sweep[0].verdict.trials[0].runs[0]
+    first = sweep[0].verdict.entries[0].runs[0]
     x = ChartAxis(title=axis_title(first, "bandwidth"), quantity="rate", log=True)
     y = ChartAxis(title="time to target", quantity="time", log=True)
     marks = [(found.bandwidth / 1.08, found.bandwidth * 1.08) for found in find_crossovers(sweep)]
     return line_chart(series, x, y, winners=winners, winner_changes=marks)
 
 
-def _line_segments(trials: Sequence[tuple[float, Trial]], styles: LineStyles) -> Iterator[LineSeries]:
+def _line_segments(entries: Sequence[tuple[float, Entry]], styles: LineStyles) -> Iterator[LineSeries]:
     """Yield a strategy's line in pieces, since it must not pass through a bandwidth at which it misses the target."""
-    for _, stretch in groupby(trials, key=lambda item: item[1].statistics("time_to_target") is None):
+    for _, stretch in groupby(entries, key=lambda item: item[1].statistics("time_to_target") is None):
         points = []
         band = []
-        for bandwidth, trial in stretch:
-            time = trial.statistics("time_to_target")
+        for bandwidth, entry in stretch:
+            time = entry.statistics("time_to_target")
             if time is None:
                 continue
             points.append((bandwidth, time.mean))
             if time.std is not None:
                 band.append((bandwidth, time.mean - time.std, time.mean + time.std))
-        series = styles.make_series(trials[0][1].runs[0], points)
+        series = styles.make_series(entries[0][1].runs[0], points)
         yield replace(series, band=_interpolate(band), curve=_interpolate(points))
 
 
@@ -189,7 +189,7 @@ def bandwidth_figures(verdicts: Sequence[Verdict], styles: LineStyles) -> list[F
     figures = []
     for sweep in bandwidth_sweeps(verdicts):
         caption = " ".join([*describe_sweep(sweep), "A bandwidth without a ring has no winner."])
-        if any(len(trial.runs) > 1 for trial in sweep[0].verdict.trials):
+        if any(len(entry.runs) > 1 for entry in sweep[0].verdict.entries):
             caption += " Mean and standard deviation over seeds."
         figures.append(FigureView("Time to target vs. bandwidth", caption, bandwidth_chart(sweep, styles)))
     return figures

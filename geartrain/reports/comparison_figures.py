@@ -17,8 +17,8 @@ from geartrain.reports.charts import (
     line_chart,
     stacked_time_chart,
 )
+from geartrain.reports.entries import Entry
 from geartrain.reports.loader import read_step_records
-from geartrain.reports.trials import Trial
 from geartrain.reports.views import FigureView
 from geartrain.training.results.run_result import ONE_WORKER, RunResult
 
@@ -68,16 +68,16 @@ def step_time_bar(run: RunResult, suffix: str = "") -> StackedTimeBar:
     )
 
 
-def _timed_mean_runs(trials: Sequence[Trial]) -> list[RunResult]:
-    """Return the mean over seeds of each trial that has a step time, by increasing number of workers."""
-    runs = [trial.mean_run() for trial in trials]
+def _timed_mean_runs(entries: Sequence[Entry]) -> list[RunResult]:
+    """Return the mean over seeds of each entry that has a step time, by increasing number of workers."""
+    runs = [entry.mean_run() for entry in entries]
     return sorted((run for run in runs if run.timing.step_time), key=lambda run: run.setup.workers)
 
 
-def step_breakdown_figure(trials: Sequence[Trial], group_title: str = "") -> FigureView:
-    """Return a figure with a stacked bar for the mean step of each trial."""
+def step_breakdown_figure(entries: Sequence[Entry], group_title: str = "") -> FigureView:
+    """Return a figure with a stacked bar for the mean step of each entry."""
     title = figure_title("Step time breakdown", group_title)
-    runs = _timed_mean_runs(trials)
+    runs = _timed_mean_runs(entries)
     if not runs:
         return FigureView(title, "No run has finished a step.")
     bars = []
@@ -91,12 +91,12 @@ def step_breakdown_figure(trials: Sequence[Trial], group_title: str = "") -> Fig
     return FigureView(title, "Each bar is the mean step, as the busiest worker spent it.", stacked_time_chart(bars))
 
 
-def scaling_chart(trials: Sequence[Trial], styles: LineStyles) -> alt.LayerChart | None:
+def scaling_chart(entries: Sequence[Entry], styles: LineStyles) -> alt.LayerChart | None:
     """Return each strategy's throughput against its number of workers, or None if no run was timed.
 
     One worker alone, with the same global batch as each number of workers, is a gray line.
     """
-    runs = [run for run in _timed_mean_runs(trials) if run.covers_period]
+    runs = [run for run in _timed_mean_runs(entries) if run.covers_period]
     if not runs:
         return None
     series = []
@@ -116,25 +116,25 @@ def scaling_chart(trials: Sequence[Trial], styles: LineStyles) -> alt.LayerChart
     return line_chart(series, x, ChartAxis(title="samples per second", quantity="count"))
 
 
-def has_scaling(trials: Sequence[Trial]) -> bool:
+def has_scaling(entries: Sequence[Entry]) -> bool:
     """Return whether a strategy ran with several numbers of workers."""
-    return len({(trial.strategy, trial.workers) for trial in trials}) > len({trial.strategy for trial in trials})
+    return len({(entry.strategy, entry.workers) for entry in entries}) > len({entry.strategy for entry in entries})
 
 
-def scaling_figures(trials: Sequence[Trial], styles: LineStyles, group_title: str = "") -> list[FigureView]:
+def scaling_figures(entries: Sequence[Entry], styles: LineStyles, group_title: str = "") -> list[FigureView]:
     """Return the report's figure of `scaling_chart`, if the runs have several numbers of workers."""
-    if not has_scaling(trials):
+    if not has_scaling(entries):
         return []
     caption = "Higher is better. With perfect scaling, throughput is proportional to the number of workers."
-    return [FigureView(figure_title("Throughput vs. workers", group_title), caption, scaling_chart(trials, styles))]
+    return [FigureView(figure_title("Throughput vs. workers", group_title), caption, scaling_chart(entries, styles))]
 
 
-def consensus_figures(trials: Sequence[Trial], styles: LineStyles, group_title: str = "") -> list[FigureView]:
+def consensus_figures(entries: Sequence[Entry], styles: LineStyles, group_title: str = "") -> list[FigureView]:
     """Return a figure of how far the replicas drift apart, if any run logged it."""
     series = []
     values = []
-    for trial in trials:
-        for run in trial.runs:
+    for entry in entries:
+        for run in entry.runs:
             points = consensus_distances(run)
             if points:
                 series.append(styles.make_series(run, points[:: downsampling_stride(len(points))]))

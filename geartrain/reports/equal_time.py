@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from geartrain.common.options import Option
-from geartrain.common.units import format_time
-from geartrain.reports.trials import Trial
+from geartrain.reports.entries import Entry
 from geartrain.training.results.run_result import RunResult
 
 TIE_TOLERANCE = 0.05
@@ -34,8 +32,8 @@ def time_tolerance(run: RunResult) -> float:
     return TIE_TOLERANCE
 
 
-def time_to_lose(leader: Trial, *, beyond_spread: bool) -> float:
-    """Return the mean time to target above which a trial has lost to `leader`, which has reached the target.
+def time_to_lose(leader: Entry, *, beyond_spread: bool) -> float:
+    """Return the mean time to target above which an entry has lost to `leader`, which has reached the target.
 
     With `beyond_spread`, the difference must also exceed what the leader's seeds explain.
     """
@@ -61,24 +59,6 @@ def is_short_of(run: RunResult, seconds: float) -> bool:
     return run.may_reach_target_later and not is_tie(run.learning_time, seconds, time_tolerance(run))
 
 
-def cut_short_before(trials: Iterable[Trial], seconds: float) -> list[Trial]:
-    """Return the trials that might have reached the target in less than `seconds` had they gone on."""
-    return [trial for trial in trials if trial.may_reach_target_later and trial.least_time_to_target < seconds]
-
-
-def describe_cut(trial: Trial, consequence: str) -> str:
-    """Say what ended the trial before its target, what follows from that, and what to do. There is no final period."""
-    missed = [run for run in trial.runs if run.timing.time_to_target is None]
-    run = min(missed, key=lambda run: run.learning_time)
-    name = run.setup.replace(seed_varies=False).label
-    time = format_time(run.learning_time)
-    if run.interrupted:
-        return f"{name} was interrupted {consequence}; let the comparison finish"
-    if run.error:
-        return f"{name} failed after {time} {consequence}; see its error"
-    if run.setup.schedule_steps is not None and run.setup.max_steps >= run.setup.schedule_steps:
-        return (
-            f"{name} came to the end of the task's learning-rate schedule after {time} {consequence}; "
-            f"lengthen that beyond {run.setup.schedule_steps} steps"
-        )
-    return f"{name} ran out of steps after {time} {consequence}; raise {Option('steps')}"
+def cut_short_before(entries: Iterable[Entry], seconds: float) -> list[Entry]:
+    """Return the entries that might have reached the target in less than `seconds` had they gone on."""
+    return [entry for entry in entries if entry.may_reach_target_later and entry.least_time_to_target < seconds]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better, loss_name
 from geartrain.reports.charts import ChartAxis, LineSeries, line_chart
 from geartrain.reports.comparison_figures import LineStyles, downsampling_stride, figure_title
-from geartrain.reports.trials import Trial
+from geartrain.reports.entries import Entry
 from geartrain.reports.views import FigureView
 from geartrain.training.results.run_result import RunResult
 
@@ -26,9 +26,9 @@ _DIVERGENCE_FACTOR = 10
 """The axis of a loss ends at this multiple of its typical first value, so that a diverged run hides no other."""
 
 
-def default_quality(trials: Sequence[Trial]) -> Quality:
+def default_quality(entries: Sequence[Entry]) -> Quality:
     """Return what the target is about, or else the main metric. Without periodic evaluations, the training loss."""
-    runs = _all_runs(trials)
+    runs = _all_runs(entries)
     min_evaluations = 1 if runs[0].setup.has_target else 2  # a target is never shown as a training loss
     if all(len(run.quality.evaluations) < min_evaluations for run in runs):
         return "training_loss"
@@ -37,27 +37,29 @@ def default_quality(trials: Sequence[Trial]) -> Quality:
     return "metric"
 
 
-def learning_curve_chart(trials: Sequence[Trial], styles: LineStyles, x: Progress, y: Quality) -> alt.LayerChart | None:
-    """Return a line for each trial, and one at the target. None if no run recorded the values.
+def learning_curve_chart(
+    entries: Sequence[Entry], styles: LineStyles, x: Progress, y: Quality
+) -> alt.LayerChart | None:
+    """Return a line for each entry, and one at the target. None if no run recorded the values.
 
-    The trials must have the same task, cluster and target.
+    The entries must have the same task, cluster and target.
     """
     series: list[LineSeries] = []
-    for trial in trials:
-        series += [line for line in _trial_series(trial, styles, x, y) if line.points]
+    for entry in entries:
+        series += [line for line in _entry_series(entry, styles, x, y) if line.points]
     if not series:
         return None
-    runs = _all_runs(trials)
+    runs = _all_runs(entries)
     target = _target(runs, y)
     return line_chart(series, _progress_axis(runs[0], series, x), _quality_axis(runs, series, y), target=target)
 
 
-def learning_curve_figures(trials: Sequence[Trial], styles: LineStyles, group_title: str = "") -> list[FigureView]:
+def learning_curve_figures(entries: Sequence[Entry], styles: LineStyles, group_title: str = "") -> list[FigureView]:
     """Return the report's figures of `default_quality` against time, steps and bytes sent."""
-    y = default_quality(trials)
-    runs = _all_runs(trials)
+    y = default_quality(entries)
+    runs = _all_runs(entries)
     remarks = ""
-    if any(len(trial.runs) > 1 for trial in trials):
+    if any(len(entry.runs) > 1 for entry in entries):
         remarks += " Mean and standard deviation over seeds; after the first has stopped, the others are thin lines."
     if any(run.setup.lr_scale is not None and run.setup.command == "compare" for run in runs):
         remarks += " Each strategy is shown at its best learning rate."
@@ -70,7 +72,7 @@ def learning_curve_figures(trials: Sequence[Trial], styles: LineStyles, group_ti
     ]
     name = _quality_name(runs, y)
     for x, x_name, caption in panels:
-        chart = learning_curve_chart(trials, styles, x, y)
+        chart = learning_curve_chart(entries, styles, x, y)
         if chart is not None:
             title = figure_title(f"{name[0].upper()}{name[1:]} vs. {x_name}", group_title)
             figures.append(FigureView(title, caption, chart))
@@ -84,10 +86,10 @@ def axis_title(run: RunResult, name: str) -> str:
     return f"{run.setup.engine} {name}"
 
 
-def _all_runs(trials: Sequence[Trial]) -> list[RunResult]:
+def _all_runs(entries: Sequence[Entry]) -> list[RunResult]:
     runs: list[RunResult] = []
-    for trial in trials:
-        runs += trial.runs
+    for entry in entries:
+        runs += entry.runs
     return runs
 
 
@@ -118,12 +120,12 @@ def _curve(run: RunResult, x: Progress, y: Quality) -> dict[int, tuple[float, fl
     return {step: (positions[step], values[step]) for step in sorted(values) if step in positions}
 
 
-def _trial_series(trial: Trial, styles: LineStyles, x: Progress, y: Quality) -> Iterator[LineSeries]:
+def _entry_series(entry: Entry, styles: LineStyles, x: Progress, y: Quality) -> Iterator[LineSeries]:
     """Yield the mean over seeds until the first one stops, and then the rest of each other seed as a thin line.
 
     A mean over the remaining seeds would jump, since those that reach the target are the better ones.
     """
-    curves = [_curve(run, x, y) for run in trial.runs]
+    curves = [_curve(run, x, y) for run in entry.runs]
     common_steps = [step for step in curves[0] if all(step in curve for curve in curves)]
     stride = downsampling_stride(max(len(curve) for curve in curves))
     common_parts = [downsample([curve[step] for step in common_steps], stride) for curve in curves]
@@ -135,7 +137,7 @@ def _trial_series(trial: Trial, styles: LineStyles, x: Progress, y: Quality) -> 
         points.append((position, fmean(values)))
         if len(values) > 1:
             band.append((position, fmean(values) - stdev(values), fmean(values) + stdev(values)))
-    mean = replace(styles.make_series(trial.runs[0], points), band=band)
+    mean = replace(styles.make_series(entry.runs[0], points), band=band)
     yield mean
 
     last_common_step = max(common_steps, default=0)

@@ -27,10 +27,12 @@ from geartrain.common.storage import is_remote, parse_location, reject_url
 from geartrain.common.written_files import ensure_record
 from geartrain.reports.bandwidth import bandwidth_figures
 from geartrain.reports.comparison_figures import LineStyles, consensus_figures, scaling_figures, step_breakdown_figure
+from geartrain.reports.entries import group_runs
 from geartrain.reports.fault_timeline import fault_figure
 from geartrain.reports.learning_curves import learning_curve_figures
 from geartrain.reports.loader import read_runs, read_trace
-from geartrain.reports.ranking import ranking_figure
+from geartrain.reports.ranking import rank_runs
+from geartrain.reports.ranking_figure import ranking_figure
 from geartrain.reports.rendering import render_template
 from geartrain.reports.run_figures import (
     link_traffic_figure,
@@ -42,8 +44,7 @@ from geartrain.reports.run_figures import (
 from geartrain.reports.runs_table import build_runs_table, in_verdict_order
 from geartrain.reports.timeline import max_intervals_per_timeline
 from geartrain.reports.training_page import strategy_metric_figures, training_figures
-from geartrain.reports.trials import group_runs
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.verdict_text import render_verdict
 from geartrain.reports.views import FigureView
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.trace.run_files import REPORT_FILE, to_jsonable
@@ -127,13 +128,13 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
     for group, verdict in zip(group_runs(runs), verdicts, strict=True):
         if len(group.runs) == 1 and group.runs[0].setup.command == "train":
             continue  # one training was not meant to be ranked
-        verdict_views.append((verdict, ranking_figure(verdict)))
+        verdict_views.append((render_verdict(verdict), ranking_figure(verdict)))
         comparisons.append(
             [
-                *learning_curve_figures(verdict.trials, styles, group.title),
-                step_breakdown_figure(verdict.trials, group.title),
-                *scaling_figures(verdict.trials, styles, group.title),
-                *consensus_figures(verdict.trials, styles, group.title),
+                *learning_curve_figures(verdict.entries, styles, group.title),
+                step_breakdown_figure(verdict.entries, group.title),
+                *scaling_figures(verdict.entries, styles, group.title),
+                *consensus_figures(verdict.entries, styles, group.title),
             ]
         )
 

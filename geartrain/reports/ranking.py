@@ -1,52 +1,690 @@
-"""Shows a verdict's ranking as a bar chart."""
+"""`rank_runs` decides which strategy wins and whether it beats one worker. All outputs show its `Verdict`."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from statistics import covariance, fmean, stdev
 
-from geartrain.common.number_format import format_workers
-from geartrain.reports.charts import PALETTE, StackedTimeBar, stacked_time_chart
-from geartrain.reports.comparison_figures import step_time_bar
-from geartrain.reports.trials import Trial, format_time_to_target
-from geartrain.reports.verdict import Verdict
-from geartrain.reports.views import FigureView
+from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better
+from geartrain.reports.entries import (
+    Entry,
+    RunGroup,
+    SeedStatistics,
+    best_entry,
+    group_runs,
+    next_lr_scale,
+    tuning_searches,
+)
+from geartrain.reports.equal_time import (
+    LEAD_IN_DEVIATIONS,
+    cut_short_before,
+    is_short_of,
+    is_tie,
+    time_of_slowest,
+    time_to_lose,
+    time_tolerance,
+)
+from geartrain.reports.verdict import (
+    Caveat,
+    CaveatKind,
+    Doubt,
+    DoubtKind,
+    Lead,
+    LeadCause,
+    MissedTarget,
+    Outcome,
+    OutOfMemory,
+    Scaling,
+    ScalingKind,
+    Scope,
+    Score,
+    Stop,
+    StopCause,
+    Verdict,
+)
+from geartrain.training.results.run_result import ONE_WORKER, RunResult
 
-MAX_RANKING_BARS = 12
+
+@dataclass(frozen=True)
+class _Decision:
+    """A ranking and what follows from it. `Verdict` and `Scope` describe the fields."""
+
+    outcome: Outcome
+    doubt: Doubt | None = None
+    ranking: Sequence[Entry] = ()
+    tied: tuple[str, ...] = ()
+    lead: Lead | None = None
+    missed_target: MissedTarget | None = None
+    faster_with_fewer_workers: Score | None = None
+    untimed: tuple[str, ...] = ()
+    cut_short: Sequence[Entry] = ()
 
 
-def ranking_figure(verdict: Verdict) -> FigureView | None:
-    """Return a bar for each ranked strategy, with a star for the winner. None if nothing was ranked."""
-    if not verdict.ranking:
-        return None
-    by_target = verdict.scope.basis == "time to target"
-    trials = list(verdict.ranking)
-    if verdict.one_worker and (not by_target or verdict.one_worker.statistics("time_to_target")):
-        trials.append(verdict.one_worker)
-    if by_target:
-        title = f"Time to target with {format_workers(verdict.scope.workers)}"
-        caption = "Training time until each strategy reached the target."
-        bars = [_time_to_target_bar(trial) for trial in trials]
+def rank_runs(runs: Sequence[RunResult]) -> list[Verdict]:
+    """Rank the strategies, and return a verdict for each task or workload, cluster and engine among `runs`.
+
+    Seeds are averaged, and each strategy is judged at its best learning rate and batch size. The time to a target loss
+    or metric decides if any strategy reaches one. Otherwise the step time does, but it makes a winner only among
+    strategies that all compute the same weights. Nothing is claimed that a run which was cut short could overturn.
+    """
+    return [_rank_group(group) for group in group_runs(runs)]
+
+
+def _rank_group(group: RunGroup) -> Verdict:
+    compared = [run for run in group.runs if run.setup.strategy != ONE_WORKER] or group.runs
+    searches = tuning_searches(compared)
+    entries = [best_entry(search) for search in searches]
+    finished = [entry for entry in entries if entry.statistics("step_time")]
+    reached = [entry for entry in finished if entry.statistics("time_to_target")]
+    reached_in_parallel = [entry for entry in reached if not entry.runs[0].setup.is_single]
+    workers = max((entry.workers for entry in reached_in_parallel or finished), default=0)
+    candidates = [entry for entry in finished if entry.workers == workers or entry.runs[0].setup.is_single]
+    # With all learning rates and batch sizes. More workers would have been ranked had they reached the target.
+    contenders = []
+    for search in tuning_searches(group.runs):
+        contenders += [entry for entry in search if entry.workers >= workers or entry.runs[0].setup.is_single]
+
+    setup = group.runs[0].setup
+    if not finished:
+        decision = _Decision("not checked", Doubt(DoubtKind.NO_RUN_FINISHED))
+    elif reached:
+        unfinished_searches = []
+        for entry, search in zip(entries, searches, strict=True):
+            if entry in candidates and next_lr_scale(search) is not None:
+                unfinished_searches.append(entry.strategy)
+        decision = _rank_by_time_to_target(candidates, reached, unfinished_searches, contenders)
     else:
-        title = f"Step time with {format_workers(verdict.scope.workers)}"
-        caption = "Mean step of the slowest worker, fastest strategy first."
-        bars = [step_time_bar(trial.mean_run()) for trial in trials]
-    if verdict.outcome == "winner":
-        bars[0] = replace(bars[0], is_best=True)
+        decision = _rank_by_step_time(candidates, finished)
+        if setup.has_target:
+            decision = _with_missed_target(decision, finished, searches)
+    ranking = decision.ranking
 
-    if any(len(trial.runs) > 1 for trial in verdict.ranking):
-        caption += " Bars are means over the seeds."
-    if len(bars) > MAX_RANKING_BARS:
-        caption += f" {len(bars) - MAX_RANKING_BARS} more runs are in the table."
-    if verdict.scope.unranked:
-        caption += f" Not ranked: {', '.join(verdict.scope.unranked)}."
-    shown = bars[:MAX_RANKING_BARS]
+    one_worker = _one_worker(ranking, contenders, by_target=bool(reached))
+    alone = next((entry for entry in candidates if entry.workers == 1), one_worker)
+    scaling = None
+    if alone and ranking and workers > 1:
+        if alone.runs[0].memory.shortage:
+            scaling = Scaling(ScalingKind.ONE_WORKER_OUT_OF_MEMORY)
+            one_worker = None
+        elif reached:
+            scaling = _scaling_by_time_to_target(alone, ranking, contenders)
+        elif not setup.has_target:
+            scaling = _scaling_by_step_time(alone, ranking)
+    speedup = scaling.speedup if scaling and not scaling.is_bound else None
+    if setup.has_clients and scaling and scaling.kind is not ScalingKind.FASTER:
+        scaling = None  # clients cannot hand their data to one worker, even if it is faster
+
+    warnings = []
+    if finished:  # otherwise each warning would only repeat the doubt
+        for entry, search in zip(entries, searches, strict=True):
+            warnings += _entry_warnings(entry, search)
+        trained_alone = [entry for entry in contenders if entry.strategy == ONE_WORKER]
+        if trained_alone:
+            warnings += _entry_warnings(best_entry(trained_alone), trained_alone)
+    warnings += _run_warnings(entries)
+    if any(TRAINING_SET_LOSS in run.quality.metrics for run in group.runs):
+        warnings.append(Caveat(CaveatKind.TARGET_ON_TRAINING_DATA))
+    out_of_memory = []
+    for entry in entries:
+        if entry.runs[0].memory.shortage:
+            out_of_memory.append(OutOfMemory(entry.description, entry.runs[0].memory.shortage))
+
+    ranked = tuple(entry.strategy for entry in ranking)
+    strategies = dict.fromkeys(entry.strategy for entry in entries)
+    scope = Scope(
+        subject=setup.subject,
+        cluster=setup.cluster,
+        engine=setup.engine,
+        title=group.title,
+        workers=workers,
+        workers_vary=len({entry.workers for entry in finished}) > 1,
+        basis="time to target" if reached else "step time",
+        ranked=ranked,
+        unranked=tuple(name for name in strategies if name not in ranked),
+        untimed=decision.untimed,
+        cut_short=tuple(dict.fromkeys(entry.strategy for entry in decision.cut_short)),
+    )
+    return Verdict(
+        outcome=decision.outcome,
+        winner=ranked[0] if decision.outcome == "winner" else None,
+        scope=scope,
+        leader=_score(ranking[0]) if ranking else None,
+        tied=decision.tied,
+        doubt=decision.doubt,
+        lead=decision.lead,
+        missed_target=decision.missed_target,
+        needs_target=bool(ranking) and not setup.has_target and _learn_differently(candidates),
+        faster_with_fewer_workers=decision.faster_with_fewer_workers,
+        speedup=speedup,
+        scaling=scaling,
+        warnings=tuple(dict.fromkeys(warnings)),  # each number of workers repeats those about a strategy
+        out_of_memory=tuple(out_of_memory),
+        ranking=tuple(ranking),
+        entries=tuple(entries),
+        one_worker=one_worker,
+    )
+
+
+def _score(entry: Entry) -> Score:
+    run = entry.mean_run()
+    return Score(
+        strategy=entry.strategy,
+        workers=entry.workers,
+        step_time=run.timing.step_time or 0.0,
+        time_per_sample=_time_per_sample(run),
+        time_to_target=entry.statistics("time_to_target"),
+        is_upper_bound=entry.meets_target_at_once,
+    )
+
+
+def _earliest_stop(entry: Entry) -> Stop:
+    """Return how the shortest of the runs that missed the target ended."""
+    missed = [run for run in entry.runs if run.timing.time_to_target is None]
+    run = min(missed, key=lambda run: run.learning_time)
+    setup = run.setup.replace(seed_varies=False)
+    if run.interrupted:
+        cause = StopCause.INTERRUPTED
+    elif run.error:
+        cause = StopCause.ERROR
+    elif setup.schedule_steps is not None and setup.max_steps >= setup.schedule_steps:
+        cause = StopCause.END_OF_SCHEDULE
+    else:
+        cause = StopCause.STEP_LIMIT
+    return Stop(label=setup.label, cause=cause, seconds=run.learning_time, schedule_steps=setup.schedule_steps)
+
+
+# --- one worker ---
+
+
+def _one_worker(ranking: Sequence[Entry], contenders: Sequence[Entry], *, by_target: bool) -> Entry | None:
+    """Return the runs of one worker alone, or None if there are none, or if it is among the compared strategies."""
+    trained = [entry for entry in contenders if entry.strategy == ONE_WORKER]
+    if trained:
+        best = best_entry(trained)
+        return best if best.statistics("step_time") else None
+    if not ranking or any(entry.workers == 1 for entry in ranking):
+        return None
+    reference = next((entry for entry in ranking if entry.runs[0].is_exact), ranking[0])
+    if reference.runs[0].setup.is_own_baseline:  # another strategy's baseline does other work than the best one
+        reference = ranking[0]
     if by_target:
-        return FigureView(title, caption, stacked_time_chart(shown, {"time to target": PALETTE[0]}))
-    return FigureView(title, caption, stacked_time_chart(shown))
+        # Only an exact strategy tells how many steps one worker needs, and only for its own batch size.
+        has_one_batch = len({entry.batch for entry in contenders}) == 1
+        is_compared = any(entry.workers == 1 for entry in contenders)
+        if is_compared or not has_one_batch or not reference.runs[0].is_exact:
+            return None
+    return _extrapolate_one_worker(reference)
 
 
-def _time_to_target_bar(trial: Trial) -> StackedTimeBar:
-    time = trial.statistics("time_to_target")
-    note = format_time_to_target(trial.runs)
-    assert time is not None and note is not None, "a ranked trial has reached the target"
-    return StackedTimeBar(name=trial.mean_run().setup.label, segments=(time.mean,), note=note)
+def _extrapolate_one_worker(reference: Entry) -> Entry | None:
+    """Return runs with the steps of `reference` and the step time of one worker alone, or None if that is missing."""
+    runs = []
+    for run in reference.runs:
+        if run.baseline is None or run.efficiency is None:
+            return None
+        time = None
+        if run.timing.time_to_target is not None:
+            time = run.timing.time_to_target * run.setup.workers * run.efficiency
+        setup = run.setup.replace(
+            strategy=ONE_WORKER, workers=1, injects_faults=False, samples_per_step=run.setup.baseline_samples
+        )
+        alone = RunResult(setup=setup, steps=run.steps)
+        alone = alone.with_quality(evaluations=run.quality.evaluations, steps_to_target=run.quality.steps_to_target)
+        alone = alone.with_timing(step_time=run.baseline.step_time, compute=run.baseline.step_time, time_to_target=time)
+        if not run.baseline.fits:
+            alone = alone.with_memory(shortage="out of memory")
+        runs.append(alone)
+    return Entry(tuple(runs))
+
+
+def _scaling_by_step_time(alone: Entry, ranking: Sequence[Entry]) -> Scaling | None:
+    best = next((entry for entry in ranking if entry.workers > 1), None)
+    if best is None or (alone.strategy != ONE_WORKER and alone not in ranking):
+        return None
+    speedup = _ratio(_time_per_sample(alone.mean_run()), _time_per_sample(best.mean_run()))
+    if is_tie(1.0, speedup, time_tolerance(best.runs[0])):
+        return _no_faster(speedup, is_bound=False)
+    return Scaling(ScalingKind.FASTER, best.strategy, speedup)
+
+
+def _scaling_by_time_to_target(alone: Entry, ranking: Sequence[Entry], contenders: Sequence[Entry]) -> Scaling | None:
+    """Compare one worker with the best of several. Either side is known only between bounds if a run was cut short."""
+    best = next((entry for entry in ranking if entry.workers > 1), None)
+    time = _time_to_target(best).mean if best else math.inf
+    time_alone = _time_to_target(alone).mean if alone.statistics("time_to_target") else math.inf
+    cut = cut_short_before([entry for entry in contenders if entry.workers > 1], time)
+    cut_alone = cut_short_before([entry for entry in contenders if entry.workers == 1], time_alone)
+    least_time = min([time, *(entry.least_time_to_target for entry in cut)])
+    least_time_alone = min([time_alone, *(entry.least_time_to_target for entry in cut_alone)])
+    if math.isinf(least_time) or math.isinf(least_time_alone):  # one side has failed
+        return None
+
+    lowest = _ratio(least_time_alone, time)
+    highest = _ratio(time_alone, least_time)
+    is_bound = bool(cut or cut_alone)
+    tolerance = time_tolerance(alone.runs[0])
+    if best is not None and not is_tie(1.0, lowest, tolerance):
+        return Scaling(ScalingKind.FASTER, best.strategy, lowest, is_bound)
+    if is_tie(1.0, highest, tolerance):
+        return _no_faster(highest, is_bound=is_bound)
+    first_cut = min([*cut, *cut_alone], key=lambda entry: entry.least_time_to_target)
+    if first_cut.strategy == ONE_WORKER:  # the verdict's doubt names any other
+        return Scaling(ScalingKind.UNKNOWN, stop=_earliest_stop(first_cut))
+    return Scaling(ScalingKind.UNKNOWN)
+
+
+def _no_faster(speedup: float, *, is_bound: bool) -> Scaling:
+    kind = ScalingKind.EQUAL if is_tie(speedup, 1.0) else ScalingKind.SLOWER
+    return Scaling(kind, speedup=speedup, is_bound=is_bound)
+
+
+def _ratio(seconds: float, other_seconds: float) -> float:
+    """Return the ratio of two times, of which either may be 0."""
+    return max(seconds, 1e-30) / max(other_seconds, 1e-30)
+
+
+# --- ties ---
+
+
+def _learn_differently(entries: Sequence[Entry]) -> bool:
+    """Return whether a step of one entry may achieve less than a step of another."""
+    runs = [entry.runs[0] for entry in entries]
+    if len({run.setup.samples_per_step for run in runs}) > 1:
+        return True
+    return len({run.setup.strategy for run in runs}) > 1 and not all(
+        run.is_exact for entry in entries for run in entry.runs
+    )
+
+
+def _has_timing_noise(entry: Entry) -> bool:
+    """Return whether a real clock timed the entry, so that repeating it with the same seed gives other times."""
+    return entry.runs[0].setup.engine in ("real", "emulated")
+
+
+def _leads_beyond_spread(times: Sequence[float], other_times: Sequence[float]) -> bool:
+    """Return whether `times` are shorter on average, by more than the seeds' spread explains. One seed has none."""
+    if is_tie(fmean(times), fmean(other_times)):
+        return False
+    num_seeds = min(len(times), len(other_times))
+    if num_seeds == 1:
+        return True
+    spread = math.hypot(stdev(times), stdev(other_times))
+    return fmean(other_times) - fmean(times) > LEAD_IN_DEVIATIONS.get(num_seeds, 1.0) * spread
+
+
+# --- by time to target ---
+
+
+def _with_missed_target(
+    decision: _Decision, entries: Sequence[Entry], searches: Sequence[Sequence[Entry]]
+) -> _Decision:
+    """Return the decision if none of the finished `entries`, the best of their `searches`, reaches the target."""
+    all_entries = [entry for search in searches for entry in search]
+    seconds = time_of_slowest([run for entry in all_entries for run in entry.runs])
+    first = entries[0].runs[0]
+    setup = first.setup
+
+    values: dict[str, list[float | None]] = {}
+    if setup.target_loss is not None:
+        values["loss"] = [run.quality.evaluation_loss for entry in entries for run in entry.runs]
+    if setup.target_metric is not None:
+        values[first.quality.metric_name] = [run.quality.metric for entry in entries for run in entry.runs]
+    for name, results in values.items():
+        if all(result is not None and math.isnan(result) for result in results):
+            missed = MissedTarget(allowed_time=seconds, nan_metric=name)
+            return replace(decision, outcome="not checked", missed_target=missed)
+
+    cut_short = []
+    for entry in all_entries:
+        if entry.may_reach_target_later and any(is_short_of(run, seconds) for run in entry.runs):
+            cut_short.append(entry)
+    if cut_short:
+        missed = MissedTarget(allowed_time=seconds, stop=_earliest_stop(cut_short[0]))
+        return replace(decision, outcome="not checked", missed_target=missed, cut_short=cut_short)
+
+    schedule_ended = setup.schedule_steps is not None and setup.given_steps >= setup.schedule_steps
+    missed = MissedTarget(allowed_time=seconds, schedule_ended=schedule_ended)
+    return replace(decision, outcome="no winner", missed_target=missed)
+
+
+def _time_to_target(entry: Entry) -> SeedStatistics:
+    time = entry.statistics("time_to_target")
+    assert time is not None, "only entries that reach the target are ranked by it"
+    return time
+
+
+def _rank_by_time_to_target(
+    candidates: Sequence[Entry],
+    reached: Sequence[Entry],
+    unfinished_searches: Collection[str],
+    contenders: Sequence[Entry],
+) -> _Decision:
+    """Rank `candidates`, which have the same number of workers, except for `single`.
+
+    Args:
+        reached: All entries that reach the target.
+        unfinished_searches: The candidates whose best learning rate is the lowest or the highest that was tried.
+        contenders: All entries that could take first place, at any learning rate and batch size.
+    """
+    overall = sorted(reached, key=lambda entry: _time_to_target(entry).mean)
+    ranking = [entry for entry in overall if entry in candidates]
+    best = ranking[0]
+    decision = _judge_lead(best, [entry for entry in candidates if entry is not best], unfinished_searches)
+    others = []
+    for entry in contenders:
+        if entry.strategy != ONE_WORKER and (entry.strategy, entry.workers) != (best.strategy, best.workers):
+            others.append(entry)
+    cut_short = cut_short_before(others, time_to_lose(best, beyond_spread=False))
+    if cut_short:
+        first_cut = min(cut_short, key=lambda entry: entry.least_time_to_target)
+        decision = _Decision("not checked", Doubt(DoubtKind.STOPPED_RUN_MAY_WIN, stop=_earliest_stop(first_cut)))
+    faster = None if overall[0] is best else _score(overall[0])
+    return replace(decision, ranking=ranking, cut_short=cut_short, faster_with_fewer_workers=faster)
+
+
+def _judge_lead(best: Entry, others: Sequence[Entry], unfinished_searches: Collection[str]) -> _Decision:
+    """Decide whether `best`, which is first by its mean time to target, beats all `others`."""
+    for entry in (best, *others):
+        # The clock continues from a checkpoint of other workers, but their log does not.
+        if any(run.resumed_from and 1 not in run.timing.loss_times for run in entry.runs):
+            return _Decision("not checked", Doubt(DoubtKind.RESUMED, entry.strategy, entry.workers))
+    if not others:
+        return _Decision("not checked")
+    if best.runs[0].memory.shortage:
+        return _Decision("no winner", Doubt(DoubtKind.OUT_OF_MEMORY))
+    if not all(run.covers_period for run in best.runs):
+        return _Decision("not checked", Doubt(DoubtKind.TARGET_IN_FIRST_PERIOD))
+
+    for other in sorted(others, key=lambda entry: entry.least_time_to_target):
+        if _leads(best, other):
+            continue
+        if not other.statistics("time_to_target"):
+            return _Decision("not checked", _doubt_about_stopped_baseline(best, other))
+        if not _differ_only_in_speed(best, other):
+            for entry in (best, other):
+                if entry.meets_target_at_once:
+                    return _Decision("not checked", Doubt(DoubtKind.TARGET_AT_FIRST_EVALUATION, entry.strategy))
+        return _Decision("no winner", tied=(other.strategy,))
+    for other in others:
+        if _differ_only_in_speed(best, other):
+            continue
+        doubt = _doubt_about_lead(best, other, unfinished_searches)
+        if doubt is not None:
+            return _Decision("not checked", doubt)
+    if _has_timing_noise(best) and any(len(entry.runs) == 1 for entry in (best, *others)):
+        return _Decision("not checked", Doubt(DoubtKind.TIMED_ONCE))
+    return _Decision("winner")
+
+
+def _doubt_about_lead(best: Entry, other: Entry, unfinished_searches: Collection[str]) -> Doubt | None:
+    """Return why the lead of `best` over a strategy that learns differently proves nothing, or None if it holds."""
+    if other.meets_target_at_once:
+        return Doubt(DoubtKind.TARGET_AT_FIRST_EVALUATION, other.strategy)
+    if min(len(best.runs), len(other.runs)) == 1:
+        return Doubt(DoubtKind.ONE_SEED)
+    if best.ignores_seed and other.ignores_seed:
+        return Doubt(DoubtKind.IDENTICAL_SEEDS)
+    if other.strategy in unfinished_searches:
+        return Doubt(DoubtKind.UNTUNED_LEARNING_RATE, other.strategy)
+    period_end = fmean(_time_of_next_synchronization(run) for run in best.runs)
+    if period_end >= other.least_time_to_target:
+        return Doubt(DoubtKind.INTERPOLATED_LEAD, other.strategy, period_end=period_end)
+    return None
+
+
+def _doubt_about_stopped_baseline(best: Entry, other: Entry) -> Doubt:
+    if _leads_with_every_seed(best, other):  # more steps could only make the baseline's times longer
+        return Doubt(DoubtKind.WITHIN_SEED_SPREAD, other.strategy)
+    return Doubt(DoubtKind.STOPPED_RUN_MAY_TIE, stop=_earliest_stop(other))
+
+
+def _time_of_next_synchronization(run: RunResult) -> float:
+    """Return the time to target, extended to a whole period: only then does a periodic strategy have a new model."""
+    assert run.timing.time_to_target is not None, "only runs that reach the target have such a model"
+    if run.setup.steps_per_period == 1 or not run.quality.steps_to_target or run.quality.steps_to_target >= run.steps:
+        return run.timing.time_to_target
+    steps = math.ceil(run.quality.steps_to_target / run.setup.steps_per_period) * run.setup.steps_per_period
+    return run.timing.time_to_target * min(steps, run.steps) / run.quality.steps_to_target
+
+
+def _differ_only_in_speed(best: Entry, other: Entry) -> bool:
+    """Return whether two exact strategies ran alike, and `best` has no advantage but the time of its steps.
+
+    Being exact is not enough. Dropout, batch statistics and rounding depend on how the work is split, so one of them
+    may need fewer steps by luck. That is harmless only if it would also lead with the other's number of steps.
+    """
+    if _learn_differently([best, other]):
+        return False
+    if [run.setup.seed for run in best.runs] != [run.setup.seed for run in other.runs]:
+        return False
+    for run, other_run in zip(best.runs, other.runs, strict=True):
+        if run.timing.time_to_target is None or not run.quality.steps_to_target:
+            continue
+        time = other_run.least_time_to_target
+        time_without_luck = (
+            run.timing.time_to_target
+            * (other_run.quality.steps_to_target or other_run.steps)
+            / run.quality.steps_to_target
+        )
+        if is_tie(time_without_luck, time) and not is_tie(run.timing.time_to_target, time):
+            return False
+    return True
+
+
+def _least_times_to_target(entry: Entry) -> list[float]:
+    return [run.least_time_to_target for run in entry.runs]
+
+
+def _leads(best: Entry, other: Entry) -> bool:
+    """Return whether `best` meets the target sooner than `other`, by more than the seeds' spread explains."""
+    times = _least_times_to_target(best)
+    other_times = _least_times_to_target(other)
+    if is_tie(fmean(times), fmean(other_times), time_tolerance(best.runs[0])):
+        return False
+    if not _differ_only_in_speed(best, other):
+        return _leads_beyond_spread(times, other_times)
+    if _has_timing_noise(best) and not _has_faster_steps(best, other):
+        return False
+    # Both compute the same weights, so a seed is as lucky for one as for the other.
+    return _leads_with_every_seed(best, other)
+
+
+def _leads_with_every_seed(best: Entry, other: Entry) -> bool:
+    if [run.setup.seed for run in best.runs] != [run.setup.seed for run in other.runs]:
+        return False
+    pairs = zip(_least_times_to_target(best), _least_times_to_target(other), strict=True)
+    return not any(is_tie(*pair) for pair in pairs)
+
+
+# --- by step time ---
+
+
+def _time_per_sample(run: RunResult) -> float:
+    """Return the seconds per sample. They order runs as the step time does, and also those with different batches."""
+    return (run.timing.step_time or 0.0) / max(run.samples_per_timed_step, 1)
+
+
+def _has_equal_steps(best: RunResult, other: RunResult) -> bool:
+    return is_tie(_time_per_sample(best), _time_per_sample(other), time_tolerance(best))
+
+
+def _has_faster_steps(best: Entry, other: Entry) -> bool:
+    """Return whether `best` needs less time per sample than `other`, by more than the seeds' spread explains."""
+    times = [_time_per_sample(run) for run in best.runs]
+    other_times = [_time_per_sample(run) for run in other.runs]
+    return _leads_beyond_spread(times, other_times)
+
+
+def _doubt_about_learning(best: Entry, other: Entry) -> Doubt | None:
+    """Return a sign that `best` learns less than another exact strategy, or None.
+
+    Batch norm and losses that couple samples depend on how a batch is split.
+    """
+    loss = best.statistics("evaluation_loss")
+    other_loss = other.statistics("evaluation_loss")
+    if loss and other_loss:
+        if is_tie(other_loss.mean, loss.mean):
+            return None
+        return Doubt(DoubtKind.HIGHER_LOSS, other.strategy, loss=loss.mean, baseline_loss=other_loss.mean)
+    # A lower training loss need not be better: a contrastive one falls with the size of a micro-batch.
+    means = []
+    for entry in (best, other):
+        if not all(run.quality.losses for run in entry.runs):
+            return None
+        means.append(fmean(fmean(run.quality.losses.values()) for run in entry.runs))
+    if is_tie(min(means), max(means)):
+        return None
+    return Doubt(DoubtKind.DIFFERENT_TRAINING_LOSS, other.strategy)
+
+
+def _doubt_about_step_time(best: Entry, others: Sequence[Entry]) -> Doubt | None:
+    """Return why the shortest step among exact strategies makes no winner, or None if it does."""
+    for other in others:
+        doubt = _doubt_about_learning(best, other)
+        if doubt is not None:
+            return doubt
+    if not _has_timing_noise(best):
+        return None
+    if any(len(entry.runs) == 1 for entry in (best, *others)):
+        return Doubt(DoubtKind.TIMED_ONCE)
+    for other in others:
+        if not _has_faster_steps(best, other):
+            return Doubt(DoubtKind.WITHIN_TIMING_NOISE, other.strategy)
+    return None
+
+
+def _rank_by_step_time(candidates: Sequence[Entry], finished: Sequence[Entry]) -> _Decision:
+    """Rank `candidates`. `finished` also has the entries with fewer workers."""
+    # A run that ends before its strategy first synchronizes would look fastest, since it has sent nothing.
+    timed = [entry for entry in candidates if entry.mean_run().covers_period]
+    untimed = tuple(entry.strategy for entry in candidates if entry not in timed)
+    if not timed:
+        return _Decision("not checked", Doubt(DoubtKind.NO_RUN_TIMED), untimed=untimed)
+    ranking = sorted(timed, key=lambda entry: _time_per_sample(entry.mean_run()))
+    fastest, *others = (entry.mean_run() for entry in ranking)
+    tied = tuple(run.setup.strategy for run in others if _has_equal_steps(fastest, run))
+    beaten = ranking[1 + len(tied) :]
+
+    learn_differently = _learn_differently(candidates)
+    doubt = None
+    if beaten and not learn_differently and not fastest.setup.has_target:
+        doubt = _doubt_about_step_time(ranking[0], beaten)
+    lead = None
+    if beaten and doubt is None:
+        lead = _lead(fastest, beaten[0].mean_run())
+
+    outcome: Outcome
+    if not others or learn_differently or doubt:
+        outcome = "not checked"
+    elif tied or fastest.memory.shortage:
+        outcome = "no winner"
+    else:
+        outcome = "winner"
+    faster = _faster_with_fewer_workers(ranking[0], finished)
+    return _Decision(outcome, doubt, ranking, tied, lead, faster_with_fewer_workers=faster, untimed=untimed)
+
+
+def _faster_with_fewer_workers(best: Entry, entries: Sequence[Entry]) -> Score | None:
+    """Return the fastest of `entries` if it has a clearly higher throughput than the `best` of the ranked ones."""
+    usable = []
+    for entry in entries:
+        run = entry.mean_run()
+        if run.timing.step_time and run.covers_period and not run.memory.shortage:
+            usable.append(entry)
+    fastest = min(usable, key=lambda entry: _time_per_sample(entry.mean_run()), default=best)
+    if _has_equal_steps(fastest.mean_run(), best.mean_run()):
+        return None
+    return _score(fastest)
+
+
+def _lead(fast: RunResult, slow: RunResult) -> Lead:
+    cause, value, baseline_value = _largest_difference(fast, slow)
+    speedup = _ratio(_time_per_sample(slow), _time_per_sample(fast))
+    return Lead(baseline=slow.setup.strategy, speedup=speedup, cause=cause, value=value, baseline_value=baseline_value)
+
+
+def _largest_difference(fast: RunResult, slow: RunResult) -> tuple[LeadCause, float, float]:
+    """Return the largest contributor to the difference in throughput, and its value in both runs."""
+    if not fast.timing.step_time:
+        return LeadCause.STEP_TIME, 0.0, slow.timing.step_time or 0.0
+    if fast.samples_per_timed_step != slow.samples_per_timed_step:
+        return LeadCause.SAMPLES, fast.samples_per_timed_step, slow.samples_per_timed_step
+    extra_compute = slow.timing.compute - fast.timing.compute
+    extra_exposed = slow.timing.exposed_communication - fast.timing.exposed_communication
+    extra_wait = slow.timing.wait - fast.timing.wait
+    if extra_compute >= max(extra_exposed, extra_wait):
+        return LeadCause.COMPUTE, fast.timing.compute, slow.timing.compute
+    if extra_wait > extra_exposed:
+        return LeadCause.WAIT, fast.timing.wait, slow.timing.wait
+    if not is_tie(fast.traffic.max_bytes_sent, slow.traffic.max_bytes_sent):
+        return LeadCause.BYTES_SENT, fast.traffic.max_bytes_sent, slow.traffic.max_bytes_sent
+    if fast.timing.hidden_communication - slow.timing.hidden_communication > extra_exposed / 2:
+        return LeadCause.HIDDEN_COMMUNICATION, fast.timing.hidden_communication, slow.timing.hidden_communication
+    if not is_tie(fast.traffic.messages, slow.traffic.messages):
+        return LeadCause.MESSAGES, fast.traffic.messages, slow.traffic.messages
+    return LeadCause.EXPOSED_COMMUNICATION, fast.timing.exposed_communication, slow.timing.exposed_communication
+
+
+# --- warnings ---
+
+
+def _run_warnings(entries: Sequence[Entry]) -> list[Caveat]:
+    """Return each of the runs' own warnings once, with the strategies that have it unless these are all."""
+    strategies_by_warning: dict[str, set[str]] = {}
+    for entry in entries:
+        for run in entry.runs:
+            for warning in run.warnings:
+                strategies_by_warning.setdefault(warning, set()).add(entry.strategy)
+    all_strategies = {entry.strategy for entry in entries}
+    warnings = []
+    for warning, strategies in strategies_by_warning.items():
+        subject = "" if strategies == all_strategies else ", ".join(sorted(strategies))
+        warnings.append(Caveat(CaveatKind.RUN_WARNING, subject, message=warning))
+    return warnings
+
+
+def _entry_warnings(entry: Entry, search: Sequence[Entry]) -> list[Caveat]:
+    """Return the caveats about a strategy's best entry. `search` has those of all learning rates and batch sizes."""
+    if not entry.succeeded:
+        return [Caveat(CaveatKind.UNFINISHED, entry.description)]
+    run = entry.runs[0]
+    strategy = entry.strategy
+    warnings = []
+    if not all(seed.covers_period for seed in entry.runs):
+        period = run.setup.steps_per_period
+        needed_steps = run.setup.warmup_steps + period
+        if run.steps <= run.setup.warmup_steps:
+            warnings.append(Caveat(CaveatKind.ONLY_WARMUP_TIMED, strategy, needed_steps=needed_steps))
+        else:
+            warnings.append(Caveat(CaveatKind.PERIOD_NOT_TIMED, strategy, needed_steps=needed_steps, period=period))
+    if run.exact_as is not None:
+        warnings.append(Caveat(CaveatKind.EXACT_WITH_OPTIONS, strategy, exact_as=run.exact_as))
+    if next_lr_scale(search) is not None:
+        warnings.append(Caveat(CaveatKind.LEARNING_RATE_AT_EDGE, strategy, lr_scale=entry.lr_scale))
+    batches = sorted({other.batch for other in search})
+    if len(batches) > 1 and entry.batch in (batches[0], batches[-1]):
+        warnings.append(Caveat(CaveatKind.BATCH_SIZE_AT_EDGE, strategy))
+    if entry.statistics("time_to_target"):
+        cut_short = cut_short_before(search, _time_to_target(entry).mean)
+        if cut_short:
+            warnings.append(Caveat(CaveatKind.SETTING_CUT_SHORT, strategy, stop=_earliest_stop(cut_short[0])))
+    is_chosen_by_metric = run.setup.target_metric is None and run.timing.time_to_target is None
+    if is_chosen_by_metric and _maximized_metric_rises_with_loss(search):
+        warnings.append(Caveat(CaveatKind.METRIC_RISES_WITH_LOSS, strategy, metric=run.quality.metric_name))
+    return warnings
+
+
+def _maximized_metric_rises_with_loss(search: Sequence[Entry]) -> bool:
+    """Return whether a learning-rate search seems to have maximized an error whose name does not tell so."""
+    metrics = []
+    losses = []
+    for entry in search:
+        run = entry.runs[0]
+        metric = entry.statistics("metric")
+        loss = entry.statistics("evaluation_loss")
+        if metric and loss and not is_lower_better(run.quality.metric_name, run.setup.lower_is_better):
+            metrics.append(metric.mean)
+            losses.append(loss.mean)
+    return len(set(metrics)) > 1 and covariance(metrics, losses) > 0

@@ -10,8 +10,8 @@ from geartrain.common.table_format import format_table_time
 from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.common.units import format_memory, format_size
 from geartrain.reports.charts import BEST_RUN_LABEL_PREFIX
+from geartrain.reports.entries import describe_time_to_target
 from geartrain.reports.glossary import COLUMN_DEFINITIONS
-from geartrain.reports.trials import describe_time_to_target
 from geartrain.reports.verdict import Verdict
 from geartrain.reports.views import CellView, RowView, TableView
 from geartrain.training.results.run_result import RunResult, main_metric_name
@@ -65,9 +65,9 @@ def in_verdict_order(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> 
     """Order `runs` by verdict: the ranked ones, then those with the most workers. Other learning rates come last."""
     ordered: list[RunResult] = []
     for verdict in verdicts:
-        others = sorted(verdict.trials, key=lambda trial: (not trial.succeeded, -trial.workers))
-        for trial in [*verdict.ranking, *others]:
-            ordered += trial.runs
+        others = sorted(verdict.entries, key=lambda entry: (not entry.succeeded, -entry.workers))
+        for entry in [*verdict.ranking, *others]:
+            ordered += entry.runs
     first_appearances = {id(run): run for run in [*ordered, *runs]}
     return list(first_appearances.values())
 

@@ -74,8 +74,9 @@ def test_terminal_and_pages_give_the_same_verdict(capsys, tmp_path):
     assert (verdict["scope"]["ranked"], verdict["scope"]["unranked"]) == (["ddp", "parameter_server"], ["diloco"])
     assert min(printed["runs"], key=lambda row: row["step_time"])["strategy"] == "diloco"
     (warning,) = verdict["warnings"]
-    assert verdict["scope"]["ranked"][0] == "ddp" and warning.startswith("diloco: the timed steps")
-    assert terminal.startswith(verdict["headline"])
+    assert (warning["kind"], warning["subject"]) == ("period_not_timed", "diloco")
+    lines = verdict["text"]
+    assert terminal.startswith(lines["headline"])
     for text in (terminal, first_page, text_of(tmp_path / "again.html")):
-        assert all(line in text for line in (verdict["headline"], *verdict["reasons"], warning))
+        assert all(line in text for line in (lines["headline"], *lines["reasons"], *lines["warnings"]))
         assert "diloco is fastest" not in text and BEST_RUN_LABEL_PREFIX not in text

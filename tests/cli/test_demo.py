@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from geartrain.reports.loader import read_runs
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.ranking import rank_runs
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -23,7 +23,7 @@ def test_demo_finds_a_clear_winner_survives_a_lost_node_and_writes_one_report(wo
     out = workdir / "runs" / "demo"
 
     (verdict,) = rank_runs(read_runs([out / "search" / "confirmation"]))
-    assert verdict.outcome == "winner" and verdict.pays
+    assert verdict.outcome == "winner" and verdict.beats_one_worker
     assert verdict.winner in done.stdout.partition("The answer")[2]
     assert {"ddp", "single"} <= set(verdict.scope.ranked[1:])
 

@@ -341,5 +341,7 @@ def test_lost_overlap_is_reported(max_grad_norm):
     comparison = gt.compare(
         task=task, strategies=strategies, cluster="ethernet-1g", workers=2, batch=8, steps=2, jobs=1
     )
-    noted = [line.partition(":")[0] for line in comparison.verdicts[0].warnings if "do not overlap" in line]
+    noted = [
+        item.subject.partition(":")[0] for item in comparison.verdicts[0].warnings if "do not overlap" in item.message
+    ]
     assert noted == (["dear", "pbox"] if max_grad_norm else [])

@@ -2,9 +2,9 @@
 
 from html.parser import HTMLParser
 
+from geartrain.reports.ranking import rank_runs
 from geartrain.reports.rendering import render_template, template_environment
 from geartrain.reports.runs_table import build_runs_table
-from geartrain.reports.verdict import rank_runs
 
 
 def figure_html(figure):

@@ -9,10 +9,10 @@ from geartrain.reports.comparison_figures import (
     scaling_figures,
     step_breakdown_figure,
 )
+from geartrain.reports.entries import best_entries
 from geartrain.reports.learning_curves import learning_curve_figures
 from geartrain.reports.loader import read_runs
 from geartrain.reports.run_figures import MAX_WAIT_HEATMAP_CELLS, link_traffic_figure, rank_wait_heatmap
-from geartrain.reports.trials import best_trials
 from tests.reports.html_helpers import figure_html
 from tests.reports.run_folders import make_record, write_grid, write_run
 from tests.reports.test_verdict import FAST
@@ -43,11 +43,11 @@ def test_link_chart_shows_the_busiest_links_first():
 
 def test_comparison_has_breakdown_scaling_and_loss_charts(tmp_path):
     runs = read_runs([write_grid(tmp_path)])
-    trials, styles = best_trials(runs), LineStyles.from_runs(runs)
-    assert figure_html(step_breakdown_figure(trials)).count("analytical model: 7 ms") == 4
-    (throughput,) = scaling_figures(trials, styles)
+    entries, styles = best_entries(runs), LineStyles.from_runs(runs)
+    assert figure_html(step_breakdown_figure(entries)).count("analytical model: 7 ms") == 4
+    (throughput,) = scaling_figures(entries, styles)
     assert throughput.chart
-    by_time, by_step, by_bytes = learning_curve_figures(trials, styles)
+    by_time, by_step, by_bytes = learning_curve_figures(entries, styles)
     assert ">simulated training time (ms)<" in figure_html(by_time) and by_step.chart and by_bytes.chart
 
 
@@ -58,11 +58,11 @@ def test_consensus_distance_is_plotted_if_it_was_logged(tmp_path):
         log.steps[3].values["consensus_distance"] = 0.5
     runs = read_runs([write_run(tmp_path / "a", record), write_run(tmp_path / "b", make_record(2))])
     assert [consensus_distances(run) for run in runs] == [[(2, 1.5), (4, 0.5)], []]
-    (consensus,) = consensus_figures(best_trials(runs), LineStyles.from_runs(runs))
+    (consensus,) = consensus_figures(best_entries(runs), LineStyles.from_runs(runs))
     assert re.findall(r"from the mean: ([\d.]+)", figure_html(consensus)) == ["1.5", "0.5"]
 
 
 def test_figures_without_data_explain_why():
-    trials, styles = best_trials([FAST]), LineStyles.from_runs([FAST])
-    assert not scaling_figures(trials, styles)
-    assert "workloads do not train" in learning_curve_figures(trials, styles)[0].caption
+    entries, styles = best_entries([FAST]), LineStyles.from_runs([FAST])
+    assert not scaling_figures(entries, styles)
+    assert "workloads do not train" in learning_curve_figures(entries, styles)[0].caption

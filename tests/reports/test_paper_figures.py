@@ -12,7 +12,7 @@ from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.reports.bandwidth import bandwidth_sweeps, describe_sweep, find_crossovers
 from geartrain.reports.comparison_figures import MAX_CURVE_POINTS
 from geartrain.reports.page import report_html
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.ranking import rank_runs
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.training.results.run_result import Baseline, RunResult
 from geartrain.tuning.compare.plot import comparison_figure

@@ -7,8 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geartrain.reports.trials import format_time_to_target, group_runs
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.entries import format_time_to_target, group_runs
+from geartrain.reports.ranking import rank_runs
+from geartrain.reports.verdict import CaveatKind, DoubtKind, LeadCause, MissedTarget
+from geartrain.reports.verdict_text import render_verdict
 from geartrain.training.results.run_result import Baseline
 from tests.run_results import make_result, with_fields
 
@@ -113,11 +115,11 @@ def searching(run, *times):
             "no winner",
             ("ddp", "servers", "top_k"),
         ),
-        # A rival that ran out of steps has lost only if it trained for longer.
+        # A baseline that ran out of steps has lost only if it trained for longer.
         ([*reaching(FAST, 2, 3, 4), *reaching(LOSSY, None, None, None)], "winner", ("ddp",)),
         ([*reaching(FAST, 20, 21, 22), *reaching(LOSSY, None, None, None)], "not checked", ("ddp",)),
         ([*reaching(FAST, 2, 3, 4), *reaching(LOSSY, 1, 1, None)], "not checked", ("ddp",)),
-        # A rival that meets the target at its first evaluation may have met it at any earlier time.
+        # A baseline that meets the target at its first evaluation may have met it at any earlier time.
         (
             [
                 *reaching(FAST, 1, 1, 1),
@@ -135,13 +137,13 @@ def searching(run, *times):
             "not checked",
             ("ddp", "top_k"),
         ),
-        # An exact strategy may need fewer steps by luck, so it must also lead with its rival's steps.
+        # An exact strategy may need fewer steps by luck, so it must also lead with its baseline's steps.
         ([*reaching(after(FAST, 20), 2), *reaching(after(SLOW, 30), 3)], "not checked", ("ddp", "servers")),
         ([*reaching(after(FAST, 20), 2), *reaching(after(SLOW, 30), 9)], "winner", ("ddp", "servers")),
         # A periodic strategy has its model only when the period ends.
         ([*reaching(after(LOSSY, 55, period=50), 2, 2), *reaching(FAST, 3, 3)], "not checked", ("top_k", "ddp")),
         ([*reaching(after(LOSSY, 95, period=50), 2, 2), *reaching(FAST, 3, 3)], "winner", ("top_k", "ddp")),
-        # A rival that still improves with its learning rate has not lost.
+        # A baseline that still improves with its learning rate has not lost.
         ([*reaching(LOSSY, 1, 1), *searching(FAST, 5, 4, 3)], "not checked", ("top_k", "ddp")),
         ([*reaching(LOSSY, 1, 1), *searching(FAST, 5, 3, 4)], "winner", ("top_k", "ddp")),
         # A real clock is noisy, also for exact strategies.
@@ -193,7 +195,9 @@ def test_outcome_and_scope(runs, outcome, ranked):
     verdict = verdict_of(*runs)
     assert (verdict.outcome, verdict.scope.ranked) == (outcome, ranked)
     assert verdict.winner == (ranked[0] if outcome == "winner" else None)
-    assert ("wins" in verdict.headline) == (outcome == "winner" and verdict.pays is not False)
+    assert ("wins" in render_verdict(verdict).headline) == (
+        outcome == "winner" and verdict.beats_one_worker is not False
+    )
     assert {*ranked, *verdict.scope.unranked} == {run.setup.strategy for run in runs}
 
 
@@ -209,7 +213,7 @@ def test_equally_good_strategies_rarely_have_a_winner(num_seeds):
 
 
 def test_wording():
-    assert str(verdict_of(SLOW, FAST, FAILED)).splitlines() == [
+    assert str(render_verdict(verdict_of(SLOW, FAST, FAILED))).splitlines() == [
         "ddp wins with 10 ms per step.",
         "It is 3 times as fast as servers: its busiest rank sends 1 MB per step instead of 4 MB.",
         "broken on ethernet-1g with 4 workers did not finish, so it is not ranked",
@@ -217,17 +221,18 @@ def test_wording():
 
 
 @pytest.mark.parametrize(
-    ("changes", "word"),
+    ("changes", "cause", "values"),
     [
-        ({"compute": 0.012}, "computes"),
-        ({"wait": 0.01}, "it waits 0"),
-        ({"exposed_communication": 0.018, "messages": 14}, "instead of 14"),
-        ({"exposed_communication": 0.018}, "for communication"),
+        ({"compute": 0.012}, LeadCause.COMPUTE, (0.002, 0.012)),
+        ({"wait": 0.01}, LeadCause.WAIT, (0, 0.01)),
+        ({"exposed_communication": 0.018, "messages": 14}, LeadCause.MESSAGES, (6, 14)),
+        ({"exposed_communication": 0.018}, LeadCause.EXPOSED_COMMUNICATION, (0.008, 0.018)),
     ],
 )
-def test_reason_names_the_largest_difference(changes, word):
-    (reason,) = verdict_of(FAST, with_fields(FAST, strategy="other", step_time=0.02, **changes)).reasons
-    assert word in reason
+def test_reason_names_the_largest_difference(changes, cause, values):
+    lead = verdict_of(FAST, with_fields(FAST, strategy="other", step_time=0.02, **changes)).lead
+    assert (lead.baseline, lead.speedup, lead.cause) == ("other", 2, cause)
+    assert (lead.value, lead.baseline_value) == values
 
 
 def alone_in(seconds, runs, fits=True):
@@ -235,7 +240,7 @@ def alone_in(seconds, runs, fits=True):
 
 
 @pytest.mark.parametrize(
-    ("runs", "speedup", "pays"),
+    ("runs", "speedup", "beats_one_worker"),
     [
         (alone_in(0.03, [SLOW, FAST]), 3, True),
         (alone_in(0.005, [SLOW, FAST]), 0.5, False),
@@ -248,34 +253,57 @@ def alone_in(seconds, runs, fits=True):
         (alone_in(0.005, [*reaching(FAST, 1), *reaching(SINGLE, 2)]), 2, True),
     ],
 )
-def test_whether_distributing_pays(runs, speedup, pays):
+def test_whether_distributing_beats_one_worker(runs, speedup, beats_one_worker):
     verdict = verdict_of(*runs)
-    assert (verdict.speedup, verdict.pays) == (pytest.approx(speedup), pays)
-    assert ("one worker" in verdict.headline) == (pays is False)
+    assert (verdict.speedup, verdict.beats_one_worker) == (pytest.approx(speedup), beats_one_worker)
+    assert ("no faster" in render_verdict(verdict).headline) == (beats_one_worker is False)
 
 
-def test_missed_target_is_the_first_line():
-    assert verdict_of(*reaching(FAST, None), *reaching(SLOW, None)).headline.startswith("No strategy reaches")
+def test_missed_target_is_reported():
+    assert verdict_of(*reaching(FAST, None), *reaching(SLOW, None)).missed_target == MissedTarget(allowed_time=10)
 
 
 def test_fewer_workers_that_reach_the_target_sooner_are_named():
     verdict = verdict_of(*reaching(FAST, 3), *reaching(SLOW, 4), *reaching(SLOW.with_setup(workers=2), 1))
-    assert (verdict.winner, verdict.scope.workers) == ("ddp", 4) and "2 workers, servers" in verdict.reasons[-1]
+    assert (verdict.winner, verdict.scope.workers) == ("ddp", 4)
+    faster = verdict.faster_with_fewer_workers
+    assert (faster.strategy, faster.workers, faster.time_to_target.mean) == ("servers", 2, 1)
 
 
 @pytest.mark.parametrize(("samples", "is_named"), [(100, True), (25, False)])
 def test_fewer_workers_with_more_throughput_are_named(samples, is_named):
     verdict = verdict_of(FAST, SLOW, with_fields(FAST, workers=1, step_time=0.005, samples_per_step=samples))
-    assert ("1 worker" in verdict.reasons[-1]) == is_named
+    assert (verdict.faster_with_fewer_workers is not None) == is_named
 
 
-@pytest.mark.parametrize(("time", "option"), [(1, "steps"), (3, "seeds")])
-def test_more_steps_are_advised_only_if_a_rival_can_catch_up(time, option):
-    assert verdict_of(*reaching(FAST, 2, 2), *reaching(LOSSY, time, None)).headline.endswith(f"{option}.")
+@pytest.mark.parametrize(
+    ("runs", "kind", "strategy"),
+    [
+        ([FAILED], DoubtKind.NO_RUN_FINISHED, None),
+        ([UNSYNCHRONIZED], DoubtKind.NO_RUN_TIMED, None),
+        ([*reaching(FAST.with_memory(shortage="1 GB"), 1), *reaching(SLOW, 2)], DoubtKind.OUT_OF_MEMORY, None),
+        ([*measured(FAST, 5), *measured(SLOW, 6)], DoubtKind.TIMED_ONCE, None),
+        ([*measured(FAST, 4, 5, 6), *measured(SLOW, 5, 6, 7)], DoubtKind.WITHIN_TIMING_NOISE, "servers"),
+        ([*reaching(FAST, 2), *reaching(LOSSY, 1)], DoubtKind.ONE_SEED, None),
+        ([*reaching(FAST, 2), *reaching(UNSYNCHRONIZED, 1)], DoubtKind.TARGET_IN_FIRST_PERIOD, None),
+        ([*reaching(LOSSY, 1, 1), *searching(FAST, 5, 4, 3)], DoubtKind.UNTUNED_LEARNING_RATE, "ddp"),
+        ([*reaching(after(LOSSY, 55, period=50), 2, 2), *reaching(FAST, 3, 3)], DoubtKind.INTERPOLATED_LEAD, "ddp"),
+        ([*reaching(FAST, 1), *reaching(SLOW.replace(resumed_from=5), 2)], DoubtKind.RESUMED, "servers"),
+        # More steps help only if the baseline can still catch up.
+        ([*reaching(FAST, 20, 20), *reaching(LOSSY, None, None)], DoubtKind.STOPPED_RUN_MAY_WIN, None),
+        ([*reaching(FAST, 2, 2), *reaching(LOSSY, 1, None)], DoubtKind.STOPPED_RUN_MAY_TIE, None),
+        ([*reaching(FAST, 2, 2), *reaching(LOSSY, 3, None)], DoubtKind.WITHIN_SEED_SPREAD, "top_k"),
+    ],
+)
+def test_doubt_says_why_there_is_no_winner(runs, kind, strategy):
+    verdict = verdict_of(*runs)
+    assert (verdict.winner, verdict.doubt.kind, verdict.doubt.strategy) == (None, kind, strategy)
+    assert "None" not in str(render_verdict(verdict))
 
 
 def test_warning_names_its_strategies_unless_all_have_it():
-    assert verdict_of(FAST.replace(warnings=("a", "b")), SLOW.replace(warnings=("a",))).warnings == ("a", "ddp: b")
+    verdict = verdict_of(FAST.replace(warnings=("a", "b")), SLOW.replace(warnings=("a",)))
+    assert [(warning.subject, warning.message) for warning in verdict.warnings] == [("", "a"), ("ddp", "b")]
 
 
 def test_strategy_is_judged_at_its_best_learning_rate():
@@ -283,7 +311,7 @@ def test_strategy_is_judged_at_its_best_learning_rate():
     verdict = verdict_of(*reaching(FAST, 3), *search, *reaching(with_fields(SLOW, lr_scale=4.0, error="NaN"), None))
     assert (verdict.winner, verdict.ranking[0].lr_scale, verdict.warnings) == ("servers", 2.0, ())
     (warning,) = verdict_of(*search).warnings
-    assert "lr_scales" in warning
+    assert (warning.kind, warning.lr_scale) == (CaveatKind.LEARNING_RATE_AT_EDGE, 2.0)
 
 
 @pytest.mark.parametrize(("name", "scale", "warns"), [("val_error_rate", 2, False), ("brier", 3, True)])
@@ -329,7 +357,7 @@ def stopped(run, seconds, **values):
 
 
 @pytest.mark.parametrize(
-    ("rival", "outcome", "pays"),
+    ("baseline", "outcome", "beats_one_worker"),
     [
         (stopped(LOSSY, 9), "winner", False),
         (stopped(LOSSY, 1), "not checked", None),
@@ -348,22 +376,22 @@ def stopped(run, seconds, **values):
         ),
     ],
 )
-def test_no_claim_rests_on_a_run_that_was_cut_short(rival, outcome, pays):
-    verdict = verdict_of(*reaching(SINGLE, 2, 2), *reaching(FAST, 4, 4), *rival)
-    assert (verdict.outcome, verdict.pays) == (outcome, pays)
+def test_no_claim_rests_on_a_run_that_was_cut_short(baseline, outcome, beats_one_worker):
+    verdict = verdict_of(*reaching(SINGLE, 2, 2), *reaching(FAST, 4, 4), *baseline)
+    assert (verdict.outcome, verdict.beats_one_worker) == (outcome, beats_one_worker)
 
 
-@pytest.mark.parametrize(("seconds", "pays"), [(1, None), (9, True)])
-def test_one_worker_that_was_cut_short_is_not_extrapolated(seconds, pays):
+@pytest.mark.parametrize(("seconds", "beats_one_worker"), [(1, None), (9, True)])
+def test_one_worker_that_was_cut_short_is_not_extrapolated(seconds, beats_one_worker):
     verdict = verdict_of(*alone_in(0.005, reaching(FAST, 4, 4)), *stopped(SINGLE, seconds))
-    assert (verdict.pays, verdict.speedup, verdict.one_worker) == (pays, None, None)
+    assert (verdict.beats_one_worker, verdict.speedup, verdict.one_worker) == (beats_one_worker, None, None)
 
 
-@pytest.mark.parametrize(("seconds_alone", "pays"), [(2, None), (9, True)])
-def test_clients_are_told_only_that_workers_pay(seconds_alone, pays):
+@pytest.mark.parametrize(("seconds_alone", "beats_one_worker"), [(2, None), (9, True)])
+def test_clients_are_told_only_that_workers_are_faster(seconds_alone, beats_one_worker):
     runs = [*reaching(SINGLE, seconds_alone, seconds_alone), *reaching(FAST, 4, 4)]
-    assert verdict_of(*(run.with_setup(has_clients=True) for run in runs)).pays is pays
+    assert verdict_of(*(run.with_setup(has_clients=True) for run in runs)).beats_one_worker is beats_one_worker
 
 
 def test_steps_of_an_inexact_strategy_tell_nothing_about_one_worker():
-    assert verdict_of(*alone_in(0.005, reaching(LOSSY, 4, 4))).pays is None
+    assert verdict_of(*alone_in(0.005, reaching(LOSSY, 4, 4))).beats_one_worker is None

@@ -256,7 +256,7 @@ def test_comparison_does_not_advise_clients_to_pool_their_data():
     options = {"cluster": CLUSTER, "workers": 2, "batch": 8, "steps": 8, "jobs": 1, "progress": False}
     (verdict,) = gt.compare(task=task, strategies=["fedavg", "local_sgd"], **options).verdicts
     assert verdict.speedup < 1
-    assert verdict.pays is None
+    assert verdict.beats_one_worker is None
 
 
 def build_with_batch_norm():

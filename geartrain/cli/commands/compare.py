@@ -290,7 +290,7 @@ def _show(comparison: Comparison, folder: Path | None, plot: Path | None, as_jso
     written = not comparison.write_errors
     if folder is not None and any(result.out for result in comparison.results):
         written &= try_write(lambda: print_notes(f"report: {gt.write_report(folder)}"))
-    if plot and any(trial.runs[0].timing.step_time for trial in comparison.best_trials):
+    if plot and any(entry.runs[0].timing.step_time for entry in comparison.best_entries):
         written &= try_write(lambda: print_notes(f"figure: {comparison.plot().save(plot, overwrite=True)}"))
     if folder is not None and any(result.model_folder for result in comparison.results):
         print_notes(f"weights: {folder / '*' / 'model'}")

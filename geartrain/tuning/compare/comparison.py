@@ -11,17 +11,19 @@ from rich.table import Table
 from geartrain.common.options import Option
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.reports.bandwidth import bandwidth_sweeps, describe_sweep, find_crossovers
+from geartrain.reports.entries import Entry, best_entries, best_entry, tuning_searches
 from geartrain.reports.figure import Figure
 from geartrain.reports.latex import latex_comment
 from geartrain.reports.learning_curves import Quality
 from geartrain.reports.page import report_html
-from geartrain.reports.trials import Trial, best_trial, best_trials, tuning_searches
-from geartrain.reports.verdict import Verdict, rank_runs
+from geartrain.reports.ranking import rank_runs
+from geartrain.reports.verdict import Verdict
+from geartrain.reports.verdict_text import render_verdict
 from geartrain.training.results.run_result import Baseline, RunResult
-from geartrain.training.trace.run_files import pretty_json
+from geartrain.training.trace.run_files import pretty_json, to_jsonable
 from geartrain.tuning.compare.grid import Grid, folder_name
 from geartrain.tuning.compare.plot import Axis, comparison_figure
-from geartrain.tuning.compare.table import column_legends, equal_time_legend, runs_table, trials_legend, trials_table
+from geartrain.tuning.compare.table import column_legends, entries_legend, entries_table, equal_time_legend, runs_table
 
 
 @dataclass(repr=False)
@@ -53,16 +55,16 @@ class Comparison(Result):
         return rank_runs(self._results_of_all_runs())
 
     @property
-    def best_trials(self) -> list[Trial]:
+    def best_entries(self) -> list[Entry]:
         """For each strategy, cluster and number of workers, all seeds at the best learning rate and batch size."""
-        return best_trials(self.results)
+        return best_entries(self.results)
 
     @property
     def failed(self) -> list[RunResult]:
         """The runs that failed, except at a learning rate or batch size that is not their strategy's best."""
         failed = []
-        for trial in self.best_trials:
-            failed += [run for run in trial.runs if run.error and not run.interrupted]
+        for entry in self.best_entries:
+            failed += [run for run in entry.runs if run.error and not run.interrupted]
         return failed
 
     @property
@@ -104,7 +106,7 @@ class Comparison(Result):
         Args:
             details: Include the tables and columns of `details()`.
         """
-        comments = [str(verdict) for verdict in self.verdicts] + trials_legend(self.grid)
+        comments = [str(render_verdict(verdict)) for verdict in self.verdicts] + entries_legend(self.grid)
         return latex_comment("\n".join(comments)) + super().to_latex(details)
 
     def records(self) -> list[dict[str, Any]]:
@@ -117,15 +119,15 @@ class Comparison(Result):
             return [result.record() for result in self.results]
         statistics = {}
         for search in tuning_searches(self.results):
-            best = best_trial(search)
-            for trial in search:
-                for run in trial.runs:
-                    statistics[id(run)] = {**trial.record(), "selected": trial is best}
+            best = best_entry(search)
+            for entry in search:
+                for run in entry.runs:
+                    statistics[id(run)] = {**entry.record(), "selected": entry is best}
         return [result.record() | statistics[id(result)] for result in self.results]
 
     def as_json(self) -> dict[str, Any]:
         """Return the object that `geartrain compare --json` prints: `verdicts`, `crossovers`, `records()` as `runs`."""
-        verdicts = [verdict.as_json() for verdict in self.verdicts]
+        verdicts = [{**verdict.as_json(), "text": to_jsonable(render_verdict(verdict))} for verdict in self.verdicts]
         crossovers = [vars(found) for sweep in bandwidth_sweeps(self.verdicts) for found in find_crossovers(sweep)]
         return {"verdicts": verdicts, "crossovers": crossovers, "runs": self.records()}
 
@@ -160,17 +162,18 @@ class Comparison(Result):
         for line in by_bandwidth:
             yield Paragraph(line, "bold")
         for verdict in verdicts:
-            yield Paragraph(verdict.headline, "bold")
+            text = render_verdict(verdict)
+            yield Paragraph(text.headline, "bold")
             if details or not by_bandwidth:
-                yield from map(Paragraph, verdict.reasons)
+                yield from map(Paragraph, text.reasons)
         for warning in _distinct_warnings(verdicts):
             yield Paragraph(warning, "yellow")
         yield Paragraph("")
 
-        trials = _table_rows(self.best_trials, verdicts)
-        runs = [trial.runs[0] for trial in trials]
+        entries = _table_rows(self.best_entries, verdicts)
+        runs = [entry.runs[0] for entry in entries]
         if self.grid.repeats_runs:
-            yield _with_bold_winners(trials_table(self.grid, trials), runs, verdicts)
+            yield _with_bold_winners(entries_table(self.grid, entries), runs, verdicts)
             yield Paragraph("")
             runs = self.results
         if details or not self.grid.repeats_runs:
@@ -180,7 +183,7 @@ class Comparison(Result):
             yield Paragraph(line, "red")
         for line in self._lost_worker_messages():
             yield Paragraph(line, "yellow")
-        legends = trials_legend(self.grid)
+        legends = entries_legend(self.grid)
         legends += equal_time_legend(self.grid)
         if any(_is_one_worker_extrapolated(verdict) for verdict in verdicts):
             legends.append("One worker's time is extrapolated; add the strategy `single` to train it.")
@@ -254,15 +257,15 @@ def _is_one_worker_extrapolated(verdict: Verdict) -> bool:
     return verdict.one_worker.runs[0].timing.training_time is None
 
 
-def _table_rows(trials: Sequence[Trial], verdicts: Sequence[Verdict]) -> list[Trial]:
-    """Return `trials` and one worker alone, ordered by cluster, by number of workers, and then by rank."""
+def _table_rows(entries: Sequence[Entry], verdicts: Sequence[Verdict]) -> list[Entry]:
+    """Return `entries` and one worker alone, ordered by cluster, by number of workers, and then by rank."""
     rows = []
     for verdict in verdicts:
         order = [*verdict.scope.ranked, *verdict.scope.unranked]
-        on_cluster = [trial for trial in trials if trial.runs[0].setup.cluster == verdict.scope.cluster]
+        on_cluster = [entry for entry in entries if entry.runs[0].setup.cluster == verdict.scope.cluster]
         if verdict.one_worker:
             rows.append(verdict.one_worker)
-        rows += sorted(on_cluster, key=lambda trial: (trial.workers, order.index(trial.strategy)))
+        rows += sorted(on_cluster, key=lambda entry: (entry.workers, order.index(entry.strategy)))
     return rows
 
 
@@ -282,7 +285,7 @@ def _distinct_warnings(verdicts: Sequence[Verdict]) -> list[str]:
     """Return each warning once, with the clusters that it applies to unless these are all."""
     clusters_by_warning: dict[str, list[str]] = {}
     for verdict in verdicts:
-        for warning in verdict.warnings:
+        for warning in render_verdict(verdict).warnings:
             clusters_by_warning.setdefault(warning, []).append(verdict.scope.cluster)
     warnings = []
     for warning, clusters in clusters_by_warning.items():
@@ -296,10 +299,10 @@ def _distinct_warnings(verdicts: Sequence[Verdict]) -> list[str]:
 def _out_of_memory_messages(verdicts: Sequence[Verdict]) -> list[str]:
     shortages = []
     for verdict in verdicts:
-        shortages += [f"  {line}" for line in verdict.out_of_memory]
+        shortages += [f"  {line}" for line in render_verdict(verdict).out_of_memory]
     if not shortages:
         return []
-    total = sum(len(verdict.trials) for verdict in verdicts)
+    total = sum(len(verdict.entries) for verdict in verdicts)
     return [
         f"{len(shortages)} of {total} run(s) would not fit in memory; the times ignore this.",
         *shortages,

@@ -10,9 +10,9 @@ from geartrain.common.options import Option
 from geartrain.reports.bandwidth import bandwidth_chart, bandwidth_sweeps
 from geartrain.reports.charts import stack_charts
 from geartrain.reports.comparison_figures import LineStyles, has_scaling, scaling_chart
+from geartrain.reports.entries import Entry
 from geartrain.reports.figure import FIGURE_WIDTH_PIXELS, Figure
 from geartrain.reports.learning_curves import Progress, Quality, default_quality, learning_curve_chart
-from geartrain.reports.trials import Trial
 from geartrain.reports.verdict import Verdict
 
 if TYPE_CHECKING:
@@ -30,29 +30,29 @@ def comparison_figure(verdicts: Sequence[Verdict], x: Axis | None, y: Quality | 
         raise UnknownNameError("horizontal axis", str(x), get_args(Axis))
     if y not in (None, *get_args(Quality)):
         raise UnknownNameError("vertical axis", str(y), get_args(Quality))
-    trials: list[Trial] = []
+    entries: list[Entry] = []
     for verdict in verdicts:
-        trials += verdict.trials
-    styles = LineStyles.from_runs([trial.runs[0] for trial in trials])
+        entries += verdict.entries
+    styles = LineStyles.from_runs([entry.runs[0] for entry in entries])
 
     asks_for_curves = y is not None or cluster is not None
-    with_scaling = x is None and not asks_for_curves and has_scaling(trials)
+    with_scaling = x is None and not asks_for_curves and has_scaling(entries)
     if x is None:
         x = "time"
         if not asks_for_curves and sum(len(sweep) for sweep in bandwidth_sweeps(verdicts)) == len(verdicts):
             x = "bandwidth"
-        elif with_scaling and not any(trial.runs[0].quality.losses for trial in trials):
+        elif with_scaling and not any(entry.runs[0].quality.losses for entry in entries):
             x = "workers"
     charts = {}
     if x != "bandwidth" and x != "workers":
-        charts = _learning_curve_charts(verdicts, styles, x, y or default_quality(trials), cluster)
+        charts = _learning_curve_charts(verdicts, styles, x, y or default_quality(entries), cluster)
     elif asks_for_curves:
         raise ConfigurationError(f'x="{x}" shows no learning curves; leave out y and cluster')
     elif x == "bandwidth":
         charts = _bandwidth_charts(verdicts, styles)
     if with_scaling or x == "workers":
         for verdict in verdicts:
-            if (chart := scaling_chart(verdict.trials, styles)) is not None:
+            if (chart := scaling_chart(verdict.entries, styles)) is not None:
                 charts[f"Scaling on {verdict.scope.cluster}"] = chart
     if not charts:
         raise ConfigurationError("there is nothing to plot: no run was timed over a whole period")
@@ -75,12 +75,12 @@ def _learning_curve_charts(
     charts = {}
     for verdict in verdicts:
         if cluster in (None, verdict.scope.cluster):
-            chart = learning_curve_chart(verdict.trials, styles, x, y)
+            chart = learning_curve_chart(verdict.entries, styles, x, y)
             if chart is not None:
                 charts[verdict.scope.cluster] = chart
     if charts:
         return charts
-    if not any(trial.runs[0].quality.losses for trial in verdicts[0].trials):
+    if not any(entry.runs[0].quality.losses for entry in verdicts[0].entries):
         raise ConfigurationError("there is nothing to plot: no run has a loss\n  compare a {}", Option("task"))
     raise ConfigurationError(
         "there is nothing to plot: no run recorded {!r} and {!r} during training\n"

@@ -14,9 +14,9 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
 
+from geartrain.reports.entries import Entry, best_entry, group_runs, next_lr_scale, tuning_searches
 from geartrain.reports.equal_time import cut_short_before, is_short_of, time_of_slowest, time_to_lose
-from geartrain.reports.trials import Trial, best_trial, group_runs, next_lr_scale, tuning_searches
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.ranking import rank_runs
 from geartrain.training.results.run_result import RunResult, RunSetup
 from geartrain.training.task.definition import data_sources
 from geartrain.tuning.compare.grid import Adjustments, Grid, Job, folder_name, rate_search_key
@@ -77,7 +77,7 @@ def next_round(grid: Grid, results: Sequence[RunResult]) -> Grid | None:
 
 def _start_waiting_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
     """Give the waiting runs only the steps in which they could beat the best setting of their strategy."""
-    leaders = {_search_key(search[0].runs[0].setup): best_trial(search) for search in tuning_searches(results)}
+    leaders = {_search_key(search[0].runs[0].setup): best_entry(search) for search in tuning_searches(results)}
     waiting = waiting_runs(grid)
     jobs = [job for job in grid.jobs if job.name in waiting]
     limits = {}
@@ -111,33 +111,33 @@ def _extend_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
 def _needed_times(runs: Sequence[RunResult]) -> dict[str, float]:
     """Return the seconds that runs on one cluster need before they have lost, by name. Others need no more."""
     searches = tuning_searches(runs)
-    reached = [best_trial(search) for search in searches if best_trial(search).statistics("time_to_target")]
+    reached = [best_entry(search) for search in searches if best_entry(search).statistics("time_to_target")]
     needed: dict[str, float] = {}
     for search in searches:
         if not reached:
             seconds = time_of_slowest(runs)
-            for trial in search:
-                if trial.may_reach_target_later:
-                    needed |= {folder_name(run.setup): seconds for run in trial.runs if is_short_of(run, seconds)}
+            for entry in search:
+                if entry.may_reach_target_later:
+                    needed |= {folder_name(run.setup): seconds for run in entry.runs if is_short_of(run, seconds)}
             continue
-        mean_time = _time_to_beat(best_trial(search), reached)
-        for trial in cut_short_before(search, mean_time):
+        mean_time = _time_to_beat(best_entry(search), reached)
+        for entry in cut_short_before(search, mean_time):
             # The mean over the seeds decides, so those that were fast leave more time to the others.
-            missed = [run for run in trial.runs if run.timing.time_to_target is None]
-            remaining = len(trial.runs) * mean_time - sum(run.timing.time_to_target or 0.0 for run in trial.runs)
+            missed = [run for run in entry.runs if run.timing.time_to_target is None]
+            remaining = len(entry.runs) * mean_time - sum(run.timing.time_to_target or 0.0 for run in entry.runs)
             needed |= {folder_name(run.setup): remaining / len(missed) for run in missed}
     return needed
 
 
-def _time_to_beat(best: Trial, reached: Sequence[Trial]) -> float:
+def _time_to_beat(best: Entry, reached: Sequence[Entry]) -> float:
     """Return the mean time after which any setting of a strategy has lost. `best` is its best one so far."""
     if best.statistics("time_to_target"):
         return time_to_lose(best, beyond_spread=False)
-    rivals = [trial for trial in reached if trial.workers == best.workers]
+    rivals = [entry for entry in reached if entry.workers == best.workers]
     if not rivals:  # it competes with the most workers, which a verdict ranks
-        most_workers = max(trial.workers for trial in reached)
-        rivals = [trial for trial in reached if trial.workers == most_workers]
-    return time_to_lose(min(rivals, key=lambda trial: trial.least_time_to_target), beyond_spread=True)
+        most_workers = max(entry.workers for entry in reached)
+        rivals = [entry for entry in reached if entry.workers == most_workers]
+    return time_to_lose(min(rivals, key=lambda entry: entry.least_time_to_target), beyond_spread=True)
 
 
 def _next_evaluation(job: Job, steps: float, most_steps: int) -> int:
@@ -171,7 +171,7 @@ def _widen_searches(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
         return grid.adjustments
     added = dict(grid.adjustments.added_lr_scales)
     for search in tuning_searches(results):
-        key = rate_search_key(best_trial(search).runs[0].setup)
+        key = rate_search_key(best_entry(search).runs[0].setup)
         scales = added.get(key, ())
         scale = next_lr_scale(search)
         if scale is not None and len(scales) < MAX_ADDED_LR_SCALES:

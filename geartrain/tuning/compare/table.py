@@ -11,7 +11,7 @@ from geartrain.common.metric_names import TRAINING_SET_LOSS
 from geartrain.common.number_format import format_metric, format_metrics, format_number
 from geartrain.common.table_format import build_table, choose_time_unit, format_table_time
 from geartrain.common.units import format_memory, format_size
-from geartrain.reports.trials import Quantity, Trial, describe_time_to_target
+from geartrain.reports.entries import Entry, Quantity, describe_time_to_target
 from geartrain.training.results.run_result import ONE_WORKER, RunResult, main_metric_name
 from geartrain.tuning.compare.grid import Grid
 
@@ -156,22 +156,22 @@ def _fault_columns(results: Sequence[RunResult], has_target: bool) -> _Columns:
     return {heading: _masked(cells, faulty) for heading, cells in columns.items()}
 
 
-def trials_table(grid: Grid, trials: Sequence[Trial]) -> Table:
-    """Build the table of means and standard deviations over seeds, with one row per trial."""
+def entries_table(grid: Grid, entries: Sequence[Entry]) -> Table:
+    """Build the table of means and standard deviations over seeds, with one row per entry."""
 
     def column(quantity: Quantity, format_value: Callable[[float], str], missing: str = "-") -> list[str]:
-        values = [trial.statistics(quantity) for trial in trials]
+        values = [entry.statistics(quantity) for entry in entries]
         return [value.format(format_value) if value else missing for value in values]
 
-    runs = [trial.runs[0] for trial in trials]
+    runs = [entry.runs[0] for entry in entries]
     columns = {}
     if grid.options.has_target:
-        columns["time to target"] = [describe_time_to_target(trial.runs) for trial in trials]
+        columns["time to target"] = [describe_time_to_target(entry.runs) for entry in entries]
     columns["step"] = column("step_time", format_table_time, "failed")
-    columns["comm."] = [_share_of_step(trial.mean_run(), "exposed_communication") for trial in trials]
+    columns["comm."] = [_share_of_step(entry.mean_run(), "exposed_communication") for entry in entries]
     if not grid.options.has_target:
         columns["train\nloss"] = column("final_loss", format_metric)
-    if not all(trial.statistics("time_to_target") for trial in trials):  # otherwise all are about at the target
+    if not all(entry.statistics("time_to_target") for entry in entries):  # otherwise all are about at the target
         if grid.options.target_loss is not None:
             columns[_loss_heading(runs)] = column("evaluation_loss", format_metric)
         columns[_metric_heading(runs)] = column("metric", format_metric)
@@ -209,8 +209,8 @@ def _title(grid: Grid) -> str:
 # --- legends ---
 
 
-def trials_legend(grid: Grid) -> list[str]:
-    """Return the explanation of `trials_table`, or nothing if the comparison has none."""
+def entries_legend(grid: Grid) -> list[str]:
+    """Return the explanation of `entries_table`, or nothing if the comparison has none."""
     lines = []
     if len(grid.seeds) > 1:
         lines.append(f"Mean +/- standard deviation of {len(grid.seeds)} seeds.")

@@ -85,7 +85,7 @@ def _needs_one_batch(task: Task, model: nn.Module, options: RunOptions) -> bool:
 
 
 def _fits_in_one_batch(task: Task, model: nn.Module, num_samples: int) -> bool:
-    # The trial grows gradually, because a metric over all pairs of samples needs more than proportional memory.
+    # The entry grows gradually, because a metric over all pairs of samples needs more than proportional memory.
     batch_size = next(task.eval_batches()).num_samples
     while _largest_tensor_bytes(task, model, batch_size) * num_samples / batch_size <= MAX_TENSOR_BYTES:
         if batch_size == num_samples:
@@ -126,7 +126,7 @@ def _batch_mean_warnings(task: Task, model: nn.Module, options: RunOptions) -> l
     except Exception as error:  # evaluation itself never needs such small batches
         return [
             "The target is judged by a mean over batches. Whether that is its value on all of eval_data was not "
-            f"checked, because a trial on few samples raised {type(error).__name__}."
+            f"checked, because an entry on few samples raised {type(error).__name__}."
         ]
     warnings = []
     for index, (name, depends) in enumerate(depends_on_batches.items()):

@@ -18,9 +18,9 @@ from geartrain.common.options import Option
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.table_format import build_table, format_table_time
 from geartrain.reports.charts import GRAY_PALETTE_INDEX, ChartAxis, LineSeries, line_chart
+from geartrain.reports.entries import Entry, describe_time_to_target
 from geartrain.reports.equal_time import time_to_lose
 from geartrain.reports.figure import FIGURE_WIDTH_PIXELS, Figure
-from geartrain.reports.trials import Trial, describe_time_to_target
 from geartrain.run.preparation import PreparedRun, prepare
 from geartrain.strategies.registry import parsable_text
 from geartrain.training.batch_split import split_global_batch
@@ -68,20 +68,20 @@ class SearchResult(Result):
         return self.out / WINNER_FILE
 
     @property
-    def trials(self) -> list[Trial]:
+    def entries(self) -> list[Entry]:
         """The runs of all seeds for each finalist and rival, the fastest first."""
-        return sorted(self.comparison.best_trials, key=lambda trial: (_time(trial), trial.least_time_to_target))
+        return sorted(self.comparison.best_entries, key=lambda entry: (_time(entry), entry.least_time_to_target))
 
     @property
-    def winner(self) -> Trial | None:
+    def winner(self) -> Entry | None:
         """The fastest that fits in memory and reaches the target with every seed, with its `strategy`, `workers`,
         `batch` and `lr_scale`. None if there is none, or if the comparison was interrupted.
         """
         if self.comparison.interrupted:
             return None
-        for trial in self.trials:
-            if math.isfinite(_time(trial)) and not trial.runs[0].memory.shortage:
-                return trial
+        for entry in self.entries:
+            if math.isfinite(_time(entry)) and not entry.runs[0].memory.shortage:
+                return entry
         return None
 
     @property
@@ -102,7 +102,7 @@ class SearchResult(Result):
             return {}
         prepared = self._prepare(winner)
         needed = [run.quality.steps_to_target or 0 for run in winner.runs]
-        needed += [estimate.steps for estimate in self.finalists.all if _is_trial_of(winner, estimate.candidate)]
+        needed += [estimate.steps for estimate in self.finalists.all if _is_entry_of(winner, estimate.candidate)]
         # Within a period, the model lacks the updates that have not been exchanged.
         period = prepared.trainer.strategy.steps_per_period
         steps = period * math.ceil(_STEPS_MARGIN * max(needed) / period)
@@ -137,9 +137,9 @@ class SearchResult(Result):
                 document.add(tomlkit.comment(line))
         return tomlkit.dumps(document)
 
-    def _prepare(self, trial: Trial) -> PreparedRun:
+    def _prepare(self, entry: Entry) -> PreparedRun:
         grid = self.comparison.grid
-        job = next(job for job in grid.jobs if not job.is_baseline and job.setup == trial.runs[0].setup)
+        job = next(job for job in grid.jobs if not job.is_baseline and job.setup == entry.runs[0].setup)
         return prepare(job.run, job.options, grid.preflight, grid.engines, grid.preflight.traced, None)
 
     def _flags_by_host(self) -> list[str]:
@@ -182,7 +182,7 @@ class SearchResult(Result):
         if self._tied_with_winner() or len(winner.runs) == 1:
             verb = "leads"
         text = f"{_name(winner)} {verb}: it reaches the target in {describe_time_to_target(winner.runs)}"
-        ddp = self._trial_of(self.finalists.ddp.candidate)
+        ddp = self._entry_of(self.finalists.ddp.candidate)
         if ddp is not None and ddp != winner and math.isfinite(_time(ddp)):
             text += f", {format_number(_time(ddp) / _time(winner), 2)} times as fast as ddp"
         return f"{text[0].upper() if winner.workers == 1 else text[0]}{text[1:]}."
@@ -222,14 +222,14 @@ class SearchResult(Result):
         warnings = [*grid.preflight.warnings, *self.comparison.write_errors]
         if not self.comparison.interrupted:
             warnings += self.comparison.failure_messages()
-        for trial in self.trials:
-            if trial.runs[0].memory.shortage:
-                warnings.append(f"{_name(trial)} does not fit in memory: {trial.runs[0].memory.shortage}.")
+        for entry in self.entries:
+            if entry.runs[0].memory.shortage:
+                warnings.append(f"{_name(entry)} does not fit in memory: {entry.runs[0].memory.shortage}.")
         winner = self.winner
         if winner is not None:
-            for trial in self.trials:
-                if trial.may_reach_target_later and trial.least_time_to_target < _time(winner):
-                    warnings.append(f"{_name(trial)} ran out of steps before the winner's time, and might be faster.")
+            for entry in self.entries:
+                if entry.may_reach_target_later and entry.least_time_to_target < _time(winner):
+                    warnings.append(f"{_name(entry)} ran out of steps before the winner's time, and might be faster.")
             if winner.meets_target_at_once:
                 warnings.append("The winner meets the target at its first evaluation; set a harder one.")
         failed = {each: curve for each, curve in self._raced().items() if each.is_timed and curve.has_failed}
@@ -255,34 +255,34 @@ class SearchResult(Result):
     def _target_text(self) -> str:
         return f"{self.quality.name} {format_metric(self.target)}"
 
-    def _trial_of(self, candidate: Candidate) -> Trial | None:
-        for trial in self.trials:
-            if (trial.strategy, trial.workers) == (str(candidate.strategy), candidate.workers):
-                return trial
+    def _entry_of(self, candidate: Candidate) -> Entry | None:
+        for entry in self.entries:
+            if (entry.strategy, entry.workers) == (str(candidate.strategy), candidate.workers):
+                return entry
         return None
 
-    def _tied_with_winner(self) -> list[Trial]:
+    def _tied_with_winner(self) -> list[Entry]:
         winner = self.winner
         if winner is None:
             return []
         limit = time_to_lose(winner, beyond_spread=True)
-        fitting = [trial for trial in self.trials if not trial.runs[0].memory.shortage]
-        return [trial for trial in fitting if trial != winner and _time(trial) <= limit]
+        fitting = [entry for entry in self.entries if not entry.runs[0].memory.shortage]
+        return [entry for entry in fitting if entry != winner and _time(entry) <= limit]
 
     def _finalists_table(self) -> Table:
-        trials = self.trials
-        layout = self.finalists.layout and self._trial_of(self.finalists.layout.candidate)
-        names = [f"best exact: {trial.strategy}" if trial == layout else _name(trial) for trial in trials]
+        entries = self.entries
+        layout = self.finalists.layout and self._entry_of(self.finalists.layout.candidate)
+        names = [f"best exact: {entry.strategy}" if entry == layout else _name(entry) for entry in entries]
         columns = {}
-        if len({trial.workers for trial in trials} - {1}) > 1:
-            columns["workers"] = [str(trial.workers) for trial in trials]
-        columns["batch"] = [str(trial.batch) for trial in trials]
-        columns["lr scale"] = [f"{trial.lr_scale:g}" for trial in trials]
-        columns["time to target"] = [describe_time_to_target(trial.runs) for trial in trials]
+        if len({entry.workers for entry in entries} - {1}) > 1:
+            columns["workers"] = [str(entry.workers) for entry in entries]
+        columns["batch"] = [str(entry.batch) for entry in entries]
+        columns["lr scale"] = [f"{entry.lr_scale:g}" for entry in entries]
+        columns["time to target"] = [describe_time_to_target(entry.runs) for entry in entries]
         run = self.comparison.grid.runs[-1]
         title = (
-            f"{trials[0].runs[0].setup.task} to {self._target_text()} on {run.cluster.name}, simulated"
-            if trials
+            f"{entries[0].runs[0].setup.task} to {self._target_text()} on {run.cluster.name}, simulated"
+            if entries
             else None
         )
         return build_table({"strategy": names}, columns, title)
@@ -316,9 +316,9 @@ class SearchResult(Result):
     def records(self) -> list[dict[str, Any]]:
         """Return one dict for each finalist and rival, with its means and standard deviations over the seeds."""
         rows = []
-        for trial in self.trials:
-            setting = {name: getattr(trial, name) for name in ("strategy", "workers", "batch", "lr_scale")}
-            rows.append({**setting, **trial.record(), "winner": trial == self.winner})
+        for entry in self.entries:
+            setting = {name: getattr(entry, name) for name in ("strategy", "workers", "batch", "lr_scale")}
+            rows.append({**setting, **entry.record(), "winner": entry == self.winner})
         return rows
 
     def as_json(self) -> dict[str, Any]:
@@ -340,7 +340,7 @@ class SearchResult(Result):
         return {
             "headline": self.headline(),
             "winner": self.train_options() or None,
-            "tied": [trial.strategy for trial in self._tied_with_winner()],
+            "tied": [entry.strategy for entry in self._tied_with_winner()],
             "target": {self.quality.name: self.target},
             "config": self.config_file and str(self.config_file),
             "warnings": self.warnings(),
@@ -396,7 +396,7 @@ class SearchResult(Result):
             label += f", batch {candidate.batch}"
         if len({other.lr_scale for other in alike}) > 1:
             label += f", lr scale {candidate.lr_scale:g}"
-        if self.winner is not None and _is_trial_of(self.winner, candidate):
+        if self.winner is not None and _is_entry_of(self.winner, candidate):
             label += " (best on new seeds)"
         return label
 
@@ -407,18 +407,18 @@ class SearchResult(Result):
         return self.curves[candidate]
 
 
-def _time(trial: Trial) -> float:
-    statistics = trial.statistics("time_to_target")
+def _time(entry: Entry) -> float:
+    statistics = entry.statistics("time_to_target")
     return math.inf if statistics is None else statistics.mean
 
 
-def _is_trial_of(trial: Trial, candidate: Candidate) -> bool:
+def _is_entry_of(entry: Entry, candidate: Candidate) -> bool:
     setting = (str(candidate.strategy), candidate.workers, candidate.batch, candidate.lr_scale)
-    return (trial.strategy, trial.workers, trial.batch, trial.lr_scale) == setting
+    return (entry.strategy, entry.workers, entry.batch, entry.lr_scale) == setting
 
 
-def _name(trial: Trial) -> str:
-    return "one worker" if trial.runs[0].setup.is_single else trial.strategy
+def _name(entry: Entry) -> str:
+    return "one worker" if entry.runs[0].setup.is_single else entry.strategy
 
 
 def _describe_outcome(candidate: Candidate, curve: Curve) -> str:

@@ -6,6 +6,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
+from geartrain.reports.verdict_text import render_verdict
 from tests.graphs import tiny_graph_task
 from tests.sparse_tasks import tiny_linear_task
 
@@ -92,7 +93,7 @@ def test_default_batch_scales_with_workers(found):
 
 
 def test_repr_includes_verdict(found):
-    assert repr(found).startswith(found.verdicts[0].headline) and found.verdicts[0].scope.workers == 4
+    assert repr(found).startswith(render_verdict(found.verdicts[0]).headline) and found.verdicts[0].scope.workers == 4
     assert found._repr_html_().count("<tr>") == 1 + 5
 
 

@@ -11,7 +11,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR, Se
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.reports.loader import read_runs
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.ranking import rank_runs
+from geartrain.reports.verdict import StopCause
 from geartrain.run.options import RunOptions
 from geartrain.training.early_stopping import ReachedTarget
 from geartrain.tuning.compare.compare import build_grid
@@ -52,7 +53,7 @@ def race(needs, *, interrupt_at=None, **values):
 
 def test_cheap_steps_go_on_and_win():
     (verdict,) = race({EXACT: 10, CHEAP: 20}, seeds=(0, 1)).verdicts
-    assert (verdict.winner, verdict.pays, verdict.speedup) == (str(CHEAP), True, pytest.approx(2))
+    assert (verdict.winner, verdict.beats_one_worker, verdict.speedup) == (str(CHEAP), True, pytest.approx(2))
 
 
 def test_cheap_steps_stop_when_they_have_lost():
@@ -70,24 +71,28 @@ def test_fast_seeds_leave_their_time_to_a_slow_one():
 def test_all_get_the_time_of_the_slowest_until_one_reaches_the_target():
     assert race({CHEAP: 70}).results[1].timing.time_to_target == 70
     missed = race({})
-    assert (missed.verdicts[0].outcome, missed.verdicts[0].pays) == ("no winner", None)
+    assert (missed.verdicts[0].outcome, missed.verdicts[0].beats_one_worker) == ("no winner", None)
     assert [80 <= run.learning_time < 90 for run in missed.results] == [True, True]
 
 
 @pytest.mark.parametrize("needs", [{EXACT: 10}, {}], ids=["reached", "missed"])
-@pytest.mark.parametrize(("schedule_steps", "steps", "advice"), [(None, 100, "raise steps"), (30, 30, "schedule")])
-def test_run_that_a_bound_cuts_short_leaves_the_verdict_open(needs, schedule_steps, steps, advice):
+@pytest.mark.parametrize(
+    ("schedule_steps", "steps", "cause"), [(None, 100, StopCause.STEP_LIMIT), (30, 30, StopCause.END_OF_SCHEDULE)]
+)
+def test_run_that_a_bound_cuts_short_leaves_the_verdict_open(needs, schedule_steps, steps, cause):
     very_cheap = FakeLossyStrategy(time=0.008, comm=0.0)
     comparison = race(needs, strategies=(EXACT, very_cheap), schedule_steps=schedule_steps)
     (verdict,) = comparison.verdicts
     assert comparison.results[1].steps == steps
-    assert (verdict.outcome, verdict.pays, verdict.speedup) == ("not checked", None, None)
-    assert verdict.scope.cut_short == (str(very_cheap),) and advice in verdict.headline
+    assert (verdict.outcome, verdict.beats_one_worker, verdict.speedup) == ("not checked", None, None)
+    assert verdict.scope.cut_short == (str(very_cheap),)
+    reason = verdict.doubt if needs else verdict.missed_target
+    assert reason.stop.cause is cause
 
 
 def test_run_that_was_cut_short_after_one_workers_time_cannot_make_workers_pay():
     (verdict,) = race({EXACT: 10}, schedule_steps=50).verdicts
-    assert (verdict.outcome, verdict.pays, verdict.speedup) == ("not checked", False, None)
+    assert (verdict.outcome, verdict.beats_one_worker, verdict.speedup) == ("not checked", False, None)
 
 
 def test_steps_after_the_end_of_the_schedule_do_not_count():
@@ -95,11 +100,15 @@ def test_steps_after_the_end_of_the_schedule_do_not_count():
     assert verdict.scope.cut_short == (str(CHEAP),)
 
 
-@pytest.mark.parametrize(("steps_alone", "speedup", "pays"), [(2, 0.2, False), (10, 1.0, False), (99, None, True)])
-def test_one_worker_is_trained_if_no_exact_strategy_reaches_the_target(steps_alone, speedup, pays, tmp_path):
+@pytest.mark.parametrize(
+    ("steps_alone", "speedup", "beats_one_worker"), [(2, 0.2, False), (10, 1.0, False), (99, None, True)]
+)
+def test_one_worker_is_trained_if_no_exact_strategy_reaches_the_target(
+    steps_alone, speedup, beats_one_worker, tmp_path
+):
     comparison = race({CHEAP: 40, ALONE: steps_alone}, out=tmp_path)
     (verdict,) = comparison.verdicts
-    assert (verdict.speedup, verdict.pays) == (pytest.approx(speedup), pays)
+    assert (verdict.speedup, verdict.beats_one_worker) == (pytest.approx(speedup), beats_one_worker)
     assert (len(comparison.results), len(comparison.one_worker_results)) == (2, 1)
     assert rank_runs(read_runs([tmp_path])) == comparison.verdicts
     assert "extrapolated" not in repr(comparison) and gt.write_report(tmp_path)
@@ -128,14 +137,17 @@ def test_results_do_not_depend_on_an_interruption_or_on_jobs(tmp_path):
     for call in range(2, len(whole.grid.engines.engine.calls) + 1):
         out = tmp_path / str(call)
         interrupted = race(needs, interrupt_at=call, out=out, **options)
-        assert interrupted.interrupted and interrupted.verdicts[0].pays in (None, whole.verdicts[0].pays)
+        assert interrupted.interrupted and interrupted.verdicts[0].beats_one_worker in (
+            None,
+            whole.verdicts[0].beats_one_worker,
+        )
         assert outcome(race(needs, out=out, resume=True, **options)) == outcome(whole)
 
 
 def test_interrupted_extension_gives_no_verdict_and_resumes(tmp_path):
     needs = {EXACT: 10, CHEAP: 20}
     (verdict,) = race(needs, interrupt_at=4, out=tmp_path).verdicts
-    assert (verdict.pays, verdict.scope.cut_short) == (None, (str(CHEAP),))
+    assert (verdict.beats_one_worker, verdict.scope.cut_short) == (None, (str(CHEAP),))
     assert outcome(race(needs, out=tmp_path, resume=True)) == outcome(race(needs))
 
 
@@ -185,13 +197,13 @@ def test_each_strategy_and_one_worker_are_shown_at_their_best_batch(tmp_path):
     options = {"steps": 60, "batch": [4, 64], "out": tmp_path, **SLOW}
     comparison = compare("ddp", **options)
     (verdict,) = comparison.verdicts
-    for trial, strategy, workers in [(verdict.ranking[0], "ddp", 2), (verdict.one_worker, "single", 1)]:
+    for entry, strategy, workers in [(verdict.ranking[0], "ddp", 2), (verdict.one_worker, "single", 1)]:
         times = {}
         for batch in options["batch"]:
             (run,) = compare(strategy, workers=workers, batch=batch, steps=60, **SLOW).results
             times[batch] = run.timing.time_to_target
-        assert trial.batch == min(times, key=times.get)
-        assert trial.least_time_to_target == pytest.approx(times[trial.batch])
+        assert entry.batch == min(times, key=times.get)
+        assert entry.least_time_to_target == pytest.approx(times[entry.batch])
     assert [row["batch"] for row in comparison.records() if row["selected"]] == [verdict.ranking[0].batch]
     assert rank_runs(read_runs([tmp_path])) == comparison.verdicts
     resumed = compare("ddp", resume=True, **options)

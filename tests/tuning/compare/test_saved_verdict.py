@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from geartrain.common.errors import DeadlockError
 from geartrain.reports.loader import read_runs
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.ranking import rank_runs
 from geartrain.tuning.compare.runner import run_grid
 from tests.tuning.compare.fakes import (
     FakeEngine,

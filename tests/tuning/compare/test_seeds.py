@@ -55,7 +55,7 @@ def test_search_reports_the_statistics_of_separate_runs_at_the_best_rate(search)
 
 
 def test_band_is_one_standard_deviation_and_survives_resume(search):
-    losses = [run.final_loss for run in search.best_trials[0].runs]
+    losses = [run.final_loss for run in search.best_entries[0].runs]
     resumed = compare(**SEARCH, out=search.grid.options.out, resume=True)
     assert resumed.results[0].from_cache
     for comparison in (search, resumed):

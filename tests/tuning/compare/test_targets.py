@@ -12,7 +12,7 @@ import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import TRAINING_SET_LOSS
 from geartrain.reports.loader import read_runs
-from geartrain.reports.verdict import rank_runs
+from geartrain.reports.ranking import rank_runs
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.task.dry_run import validate_task
 from geartrain.tuning.compare import targets
@@ -164,7 +164,7 @@ def test_search_grows_until_its_best_scale_is_inside_and_resumes(tmp_path):
     options = {"task": make_task(lr=0.2), "steps": 10, "lr_scales": [0.25, 1], "out": tmp_path}
     comparison = compare("ddp", **options)
     scales = [result.setup.lr_scale for result in comparison.results]
-    (best,) = comparison.best_trials
+    (best,) = comparison.best_entries
     assert scales[:4] == [0.25, 1, 4, 16] and 0.25 < best.lr_scale < max(scales)
     assert comparison.verdicts[0].warnings == ()
     assert rank_runs(read_runs([tmp_path])) == comparison.verdicts
@@ -183,7 +183,7 @@ def test_search_in_which_every_run_diverges_continues_downwards():
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=10),
     )
     comparison = compare("ddp", task, steps=30, lr_scales=[1, 100])
-    assert comparison.best_trials[0].lr_scale == 0.01 and not comparison.failed
+    assert comparison.best_entries[0].lr_scale == 0.01 and not comparison.failed
 
 
 def squared_error(model, batch):

@@ -2,9 +2,9 @@
 
 from geartrain.reports.charts import BEST_RUN_LABEL_PREFIX
 from geartrain.reports.glossary import COLUMN_DEFINITIONS
-from geartrain.reports.ranking import MAX_RANKING_BARS, ranking_figure
+from geartrain.reports.ranking import rank_runs
+from geartrain.reports.ranking_figure import MAX_RANKING_BARS, ranking_figure
 from geartrain.reports.runs_table import build_runs_table
-from geartrain.reports.verdict import rank_runs
 from tests.reports.html_helpers import figure_html, runs_table_html
 from tests.reports.test_verdict import FAILED, FAST, SLOW, TIED, reaching, verdict_of
 from tests.run_results import with_fields

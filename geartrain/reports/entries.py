@@ -54,8 +54,8 @@ class SeedStatistics:
 
 
 @dataclass(frozen=True)
-class Trial:
-    """The runs that differ only in their seed: one strategy, learning rate, batch size and number of workers."""
+class Entry:
+    """One row of a ranking: a strategy, learning rate, batch size and number of workers, with a run for each seed."""
 
     runs: tuple[RunResult, ...]
 
@@ -172,18 +172,18 @@ def format_time_to_target(runs: Sequence[RunResult]) -> str | None:
 
 def describe_time_to_target(runs: Sequence[RunResult]) -> str:
     """Return `format_time_to_target`, or else how many seeds reached the target, or how long they trained in vain."""
-    trial = Trial(tuple(runs))
+    entry = Entry(tuple(runs))
     time = format_time_to_target(runs)
-    if time and (trial.succeeded or len(runs) == 1):
+    if time and (entry.succeeded or len(runs) == 1):
         return time
     num_reached = sum(run.timing.time_to_target is not None for run in runs)
     if num_reached:
         return f"only {num_reached} of {len(runs)} seeds"
-    if not trial.succeeded:
+    if not entry.succeeded:
         return "not reached"
     if runs[0].timing.training_time is None:  # one worker's step was only timed
         return "-"
-    return f"more than {format_table_time(trial.least_time_to_target)}"
+    return f"more than {format_table_time(entry.least_time_to_target)}"
 
 
 def group_runs(runs: Sequence[RunResult]) -> list[RunGroup]:
@@ -210,8 +210,8 @@ def _describe_target(run: RunResult) -> str:
     return ", ".join(parts)
 
 
-def tuning_searches(runs: Sequence[RunResult]) -> list[list[Trial]]:
-    """Return, for each strategy, cluster and number of workers, one trial per learning rate and tuned batch size."""
+def tuning_searches(runs: Sequence[RunResult]) -> list[list[Entry]]:
+    """Return, for each strategy, cluster and number of workers, one entry per learning rate and tuned batch size."""
     searches: dict[tuple[object, ...], dict[tuple[int, float | None], list[RunResult]]] = {}
     seen = Counter[tuple[object, ...]]()
     for run in runs:
@@ -225,33 +225,33 @@ def tuning_searches(runs: Sequence[RunResult]) -> list[list[Trial]]:
             fixed_batch,
         )
         setting = (run.setup.batch, run.setup.lr_scale)
-        # Merged folders may repeat a run. The repetition is not another seed, so it gets a trial of its own.
+        # Merged folders may repeat a run. The repetition is not another seed, so it gets an entry of its own.
         repetition = seen[setup, setting, run.setup.seed]
         seen[setup, setting, run.setup.seed] += 1
         runs_by_setting = searches.setdefault((setup, repetition), {})
         runs_by_setting.setdefault(setting, []).append(run)
-    trials = []
+    entries = []
     for runs_by_setting in searches.values():
-        trials.append([Trial(tuple(seeds)) for seeds in runs_by_setting.values()])
-    return trials
+        entries.append([Entry(tuple(seeds)) for seeds in runs_by_setting.values()])
+    return entries
 
 
-def best_trial(search: Sequence[Trial]) -> Trial:
-    """Return the trial with the best learning rate and batch size.
+def best_entry(search: Sequence[Entry]) -> Entry:
+    """Return the entry with the best learning rate and batch size.
 
     Fitting in memory decides, then the mean time to target, the main metric, and the last training losses.
     """
     return min(search, key=_badness)
 
 
-def next_lr_scale(search: Sequence[Trial]) -> float | None:
+def next_lr_scale(search: Sequence[Entry]) -> float | None:
     """Return the scale that would extend a learning-rate search, or None unless its best scale is at an edge.
 
     The new scale continues the ratio between the edge and its neighbor. If every run diverged, it is a lower one.
-    Only the trials with the best batch size count.
+    Only the entries with the best batch size count.
     """
-    best = best_trial(search)
-    scales = sorted(trial.lr_scale for trial in search if trial.lr_scale is not None and trial.batch == best.batch)
+    best = best_entry(search)
+    scales = sorted(entry.lr_scale for entry in search if entry.lr_scale is not None and entry.batch == best.batch)
     if len(scales) < 2:
         return None
     best_scale = best.lr_scale
@@ -272,15 +272,15 @@ def next_lr_scale(search: Sequence[Trial]) -> float | None:
     return scale
 
 
-def best_trials(runs: Sequence[RunResult]) -> list[Trial]:
-    """Return the trial with the best learning rate and batch size for each strategy, cluster and number of workers."""
-    return [best_trial(search) for search in tuning_searches(runs)]
+def best_entries(runs: Sequence[RunResult]) -> list[Entry]:
+    """Return the entry with the best learning rate and batch size for each strategy, cluster and number of workers."""
+    return [best_entry(search) for search in tuning_searches(runs)]
 
 
-def _badness(trial: Trial) -> tuple[float, ...]:
-    time = trial.statistics("time_to_target")
-    metric = trial.statistics("metric")
-    first = trial.runs[0]
+def _badness(entry: Entry) -> tuple[float, ...]:
+    time = entry.statistics("time_to_target")
+    metric = entry.statistics("metric")
+    first = entry.runs[0]
     if metric is None:
         metric_cost = math.inf
     elif is_lower_better(first.quality.metric_name or "", first.setup.lower_is_better):
@@ -288,11 +288,11 @@ def _badness(trial: Trial) -> tuple[float, ...]:
     else:
         metric_cost = -metric.mean
     last_losses = []
-    for run in trial.runs:
+    for run in entry.runs:
         last_losses += list(run.quality.losses.values())[-_NUM_LAST_LOSSES:]
     return (
-        not trial.succeeded,
-        -len(trial.runs),  # an interrupted search leaves a trial with fewer seeds
+        not entry.succeeded,
+        -len(entry.runs),  # an interrupted search leaves an entry with fewer seeds
         first.memory.shortage is not None,
         time.mean if time else math.inf,
         metric_cost,
