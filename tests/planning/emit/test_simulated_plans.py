@@ -16,7 +16,8 @@ import pytest
 import geartrain as gt
 from geartrain.tuning.layout_search.space import CandidateLayout
 
-pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]
+# Traces differ slightly between PyTorch releases, so the plans use the release of the simulations.
+pytestmark = [pytest.mark.newest_torch, pytest.mark.filterwarnings("ignore")]
 
 TOLERANCE = 0.07
 SEQ_LEN = 2048

@@ -61,7 +61,7 @@ def test_values_are_formatted_as_strategy_options():
         ("ranks=0..4", "positive integers"),
         ("ranks=1.5,2", "positive integers"),
         ("strategy.period=1,two", "mixes numbers and words"),
-        ("strategy.exchange=native..ring", "from a number to a number"),
+        ("strategy.exchange=native..ring", "must be numbers"),
         ("links.bandwidth=fast,slow", "takes a rate with its unit"),
         ("device.flops=fast,slow", "takes numbers"),
     ],
