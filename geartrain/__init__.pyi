@@ -97,6 +97,8 @@ from .simulator.calibration.calibrate import calibrate as calibrate
 from .simulator.calibration.profile import profile_device as profile_device
 from .simulator.calibration.result import Calibration as Calibration
 from .simulator.cluster import Cluster as Cluster
+from .simulator.costs.model import CostModel as CostModel
+from .simulator.descriptions import describes as describes
 from .simulator.models.tracing.traceable_model import Model as Model
 from .simulator.workload.spec import Workload as Workload
 from .strategies.compressed.demo import DeMo as DeMo
@@ -143,15 +145,13 @@ from .tuning.auto.strategy import Auto as Auto
 from .tuning.compare.compare import compare as compare
 from .tuning.compare.comparison import Comparison as Comparison
 from .tuning.conformance.check import check_strategies as check_strategies
+from .tuning.conformance.claims import Claims as Claims
+from .tuning.conformance.claims import Equivalence as Equivalence
 from .tuning.conformance.report import StrategyCheckReport as StrategyCheckReport
 from .tuning.search.result import SearchResult as SearchResult
 from .tuning.search.search import search as search
+from .tuning.search_space import SearchSpace as SearchSpace
 from .tuning.self_test import SelfTestReport as SelfTestReport
 from .tuning.self_test import self_test as self_test
 
 __version__: str
-from .simulator.costs.model import CostModel as CostModel
-from .simulator.descriptions import describes as describes
-from .tuning.conformance.claims import Claims as Claims
-from .tuning.conformance.claims import Equivalence as Equivalence
-from .tuning.search_space import SearchSpace as SearchSpace

@@ -132,7 +132,7 @@ def unrankable_strategies() -> dict[str, str]:
 
 
 def exact_search_space(strategy: Strategy) -> dict[str, list[object]]:
-    """Return the values of an exact strategy's `search_space`, without those that change what it learns."""
+    """Return the values of an exact strategy's `SearchSpace`, without those that change what it learns."""
     space = {}
     for option, values in SearchSpace.of(strategy).options.items():
         space[option] = [value for value in values if not _changes_learning(strategy, option, value)]

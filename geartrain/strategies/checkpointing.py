@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
     """Base class of strategies that train the whole model in the ordinary step, with optional checkpointing.
 
-    A subclass calls `_reject_checkpointing_in_attach` in `attach`, and applies `checkpointed_workload` in `cost`.
+    A subclass calls `_reject_checkpointing_in_attach` in `attach`.
     """
 
     def bind(self, ctx: Context, task: Task) -> TaskWorker | Service:

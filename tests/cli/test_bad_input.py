@@ -143,10 +143,16 @@ class Mine(DDP):
 
     def {method}(self, *args, **kwargs):
         raise ValueError("not like this")
+
+import geartrain as gt
+if hasattr(Mine, "predict"):
+    @gt.describes(Mine)
+    class MineCostModel(gt.CostModel):
+        step_cost = Mine.predict
 """
 
 
-@pytest.mark.parametrize("method", ["cost", "resolve_options", "bind"])
+@pytest.mark.parametrize("method", ["predict", "resolve_options", "bind"])
 def test_failing_strategy_does_not_affect_other_runs(method, capsys, workdir):
     (workdir / "own.py").write_text(STRATEGY.format(method=method))
     code, out, err = run_cli(capsys, *DIGITS, "--strategies", "ddp,own.py:Mine", "--json")

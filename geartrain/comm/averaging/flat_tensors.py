@@ -65,13 +65,13 @@ class FlatModel:
 
     def learning_rates(self) -> list[float]:
         """Return the learning rate of each flat tensor, or 0 if the optimizer does not train it."""
-        rates = []
+        learning_rates = []
         for index in self._param_group_indices:
             if index is None:
-                rates.append(0.0)
+                learning_rates.append(0.0)
             else:
-                rates.append(float(self._optimizer.param_groups[index]["lr"]))
-        return rates
+                learning_rates.append(float(self._optimizer.param_groups[index]["lr"]))
+        return learning_rates
 
 
 @dataclass(frozen=True, eq=False)

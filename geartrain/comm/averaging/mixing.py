@@ -166,7 +166,7 @@ def format_graph(graph: Any) -> str:
         import networkx
 
         if graph.is_directed():
-            raise StrategyError("graph is directed, which leaves its weights open; give its mixing matrix")
+            raise StrategyError("graph is directed, so it has no default weights; give its mixing matrix")
         nodes = list(graph)
         if set(nodes) == set(range(len(nodes))):  # then they are ranks, in whatever order they were added
             nodes.sort()

@@ -39,8 +39,7 @@ class ScheduledLocalSGD(LocalSGD):
 
     def check_separate_rounds(self, reason: str) -> None:
         raise IncompatibleComponents(
-            f"{self.name}: with {reason}, each period must be a round of its own, but {self.name} has its own "
-            "schedule.\n  use local_sgd"
+            f"{self.name} has its own schedule of synchronizations, so it does not support {reason}.\n  use local_sgd"
         )
 
     @property

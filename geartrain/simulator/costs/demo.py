@@ -79,15 +79,15 @@ def record_step(strategy: DeMo, shapes: Shapes, dtype: torch.dtype) -> StepProfi
     for parameter in parameters:
         parameter.grad = torch.empty_like(parameter)
     momentum = DecoupledMomentum(strategy, parameters)
-    rates = [0.1] * len(shapes)
+    learning_rates = [0.1] * len(shapes)
     selection: list[Tensor] = []
-    encode = record_op_costs(lambda: momentum.accumulate(rates, 1.0))
+    encode = record_op_costs(lambda: momentum.accumulate(learning_rates, 1.0))
     encode += record_op_costs(lambda: selection.extend(momentum.extract()))
     totals = momentum.codec.new_totals()
     return StepProfile(
         encode=encode + record_op_costs(lambda: pack_bytes(selection)),
         add=record_op_costs(lambda: momentum.codec.add(totals, *selection)),
-        update=record_op_costs(lambda: momentum.update(momentum.codec.new_totals(), rates, rates)),
+        update=record_op_costs(lambda: momentum.update(momentum.codec.new_totals(), learning_rates, learning_rates)),
         payload_bytes=sum(tensor.nbytes for tensor in selection),
         momentum_bytes=sum(tensor.nbytes for tensor in momentum.momenta),
     )

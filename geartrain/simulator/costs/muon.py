@@ -11,6 +11,7 @@ from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.simulator.capture.kernel_fit import KernelCostFitter
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.workload.spec import ParameterSpec, Workload
+from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.muon import MuonWithAdamW
 
 _workloads: LRUCache[Workload] = LRUCache(16)
@@ -31,8 +32,13 @@ def _record_muon(workload: Workload) -> Workload:
         groups.append({"params": [parameter], "use_muon": spec in hidden})
         state_numel += spec.numel if spec in hidden else 2 * spec.numel
     optimizer = MuonWithAdamW(nn.Module(), groups)
-    record_op_costs(optimizer.step)  # the first step also allocates the state
-    operators = [op for op in record_op_costs(optimizer.step) if op.num_kernels]
+
+    def step() -> None:
+        with untimed():  # `record_op_costs` turns timing back on, which would advance a simulated rank's clock
+            optimizer.step()
+
+    record_op_costs(step)  # the first step also allocates the state
+    operators = [op for op in record_op_costs(step) if op.num_kernels]
 
     state = 4 * state_numel / workload.gradient_bytes
     if workload.element_size < 4:  # the earlier state may include master weights, which stay

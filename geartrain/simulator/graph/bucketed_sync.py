@@ -18,7 +18,7 @@ class BucketedSyncModel(ParameterSyncModel):
     """Data parallelism as in `ddp`: the last backward pass copies each gradient into a bucket that is all-reduced.
 
     Buckets start in order, each as soon as it is full. Without replicas there are none, and gradients stay where
-    autograd puts them. The formulas of `DDP.cost` and `Single.cost` describe the same steps.
+    autograd puts them. The formulas of `DDPCostModel` and `SingleCostModel` describe the same steps.
     """
 
     def __init__(self, model: PartitionedModel, stage: int, out: GraphNodeRecorder) -> None:

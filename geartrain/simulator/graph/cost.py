@@ -86,7 +86,7 @@ def layout_cost(
     ends of a step, so each is scheduled on its own devices and links if these differ.
 
     Args:
-        workload, placement, batch, compute_model: See `Strategy.cost`.
+        workload, placement, batch, compute_model: See `CostModel.step_cost`.
         layout: Layout of the placement's workers, with split points if it has several stages.
         framework: The training framework to predict for.
         unreduced: Batch axes on which gradients are not reduced.

@@ -40,9 +40,9 @@ def simulate_step_cost(
 ) -> Cost:
     """Estimate the time, traffic and memory of a step by simulation, for a strategy without a cost formula.
 
-    The arguments and result are those of `Strategy.cost`. Times and traffic are averaged over two of the strategy's
-    communication periods, after two warm-up steps plus its `profiling_steps`. Memory is that of a plain training step
-    plus the peak of the strategy's own tensors on rank 0.
+    The arguments and result are those of `CostModel.step_cost`. Times and traffic are averaged over two of the
+    strategy's communication periods, after two warm-up steps plus its `warmup_steps`. Memory is that of a plain
+    training step plus the peak of the strategy's own tensors on rank 0.
 
     Raises:
         StrategyError: If the strategy's communication cannot be determined from shapes.
@@ -51,7 +51,7 @@ def simulate_step_cost(
     if strategy.requirements.modules:
         raise StrategyError(
             f"{strategy.name} has no analytical model, and needs real modules, which a timing-only run lacks.\n"
-            "  compare it on a task; for your own strategy, you can give it a `cost()`"
+            "  compare it on a task; for your own strategy, you can register a `CostModel`"
         )
     key = (strategy, workload, IdentityKey(placement.cluster), placement.num_workers, batch, IdentityKey(compute_model))
     return _cache.get_or_compute(key, lambda: _simulate(strategy, workload, placement, batch, compute_model))

@@ -46,7 +46,7 @@ class DeMo(AccumulationOptions, Strategy):
         chunk_size: longest side of a chunk. Each side is the largest divisor of the tensor's side up to this, so a
             side without such divisors is compressed less.
         decay: factor of the momentum in each step, 0 or more and below 1.
-        lr_factor: multiplier of the optimizer's learning rate. Rates that suit Adam suit DeMo, but those of SGD are
+        lr_factor: multiplier of the optimizer's learning rate. Values that suit Adam suit DeMo, but those of SGD are
             far too large. none: 1, or for SGD the factor that lowers its `lr` to 0.001.
 
     Costs, per worker and step: (W - 1) P bytes in W - 1 messages, where P is 6 top_k bytes per chunk, or 1.2 % of a
@@ -88,7 +88,7 @@ class DeMo(AccumulationOptions, Strategy):
         return DeMoHooks(self, ctx, loop)
 
     def lr_factor_for(self, optimizer: Optimizer) -> float:
-        """Return `lr_factor`, or its default for `optimizer`. Schedules and scaled rates do not change it."""
+        """Return `lr_factor`, or its default for `optimizer`. It ignores schedules and `lr_scale`."""
         if self.lr_factor is not None:
             return self.lr_factor
         if not isinstance(optimizer, torch.optim.SGD):
@@ -122,8 +122,8 @@ class DecoupledMomentum:
         self.codec = DCTTopK(shapes, strategy.top_k, strategy.chunk_size, dtype, parameters[0].device)
         self.momenta = [parameter.new_zeros(parameter.shape, dtype=dtype) for parameter in parameters]
 
-    def accumulate(self, rates: Sequence[float], weight: float) -> None:
-        for parameter, momentum, lr in zip(self._parameters, self.momenta, rates, strict=True):
+    def accumulate(self, learning_rates: Sequence[float], weight: float) -> None:
+        for parameter, momentum, lr in zip(self._parameters, self.momenta, learning_rates, strict=True):
             momentum.mul_(self._decay)
             if parameter.grad is not None:
                 momentum.add_(parameter.grad, alpha=lr * weight)
@@ -131,10 +131,10 @@ class DecoupledMomentum:
     def extract(self) -> tuple[Tensor, Tensor]:
         return self.codec.extract(self.momenta)
 
-    def update(self, totals: Tensor, rates: Sequence[float], weight_decays: Sequence[float]) -> None:
+    def update(self, totals: Tensor, learning_rates: Sequence[float], weight_decays: Sequence[float]) -> None:
         # The sign of NaN is 0, which would hide a failure. Adding it to all weights stops all workers in this step.
         failure = nan_if_nonfinite(totals[0]).squeeze()
-        rows = zip(self._parameters, self.codec.mean_coefficients(totals), rates, weight_decays, strict=True)
+        rows = zip(self._parameters, self.codec.mean_coefficients(totals), learning_rates, weight_decays, strict=True)
         for parameter, (dct, coefficients), lr, weight_decay in rows:
             direction = dct.invert(coefficients).sign_().add_(failure)
             parameter.mul_(1 - lr * weight_decay).sub_(direction, alpha=lr)
@@ -168,10 +168,10 @@ class DeMoHooks(StepHooks):
         if isinstance(self._loop, TaskLoop):
             self._loop.clip_gradients()
         mark_optimizer_stepped(unwrap_optimizer(self._loop.optimizer))  # or a scheduler would warn
-        rates, weight_decays = self._hyperparameters()
+        learning_rates, weight_decays = self._hyperparameters()
 
         with ctx.trace.span("compress"):
-            self._momentum.accumulate(rates, self._weight)
+            self._momentum.accumulate(learning_rates, self._weight)
             with cache_op_costs(self, "extract"):
                 values, indices = self._momentum.extract()
             if self._loss is not None:
@@ -185,15 +185,15 @@ class DeMoHooks(StepHooks):
             totals = self._momentum.codec.new_totals()
             for received in gathered.chunk(ctx.num_workers):  # in rank order, so that all get the same bits
                 self._momentum.codec.add(totals, *unpack_bytes(received, [values, indices]))
-            self._momentum.update(totals, rates, weight_decays)
+            self._momentum.update(totals, learning_rates, weight_decays)
 
     def _hyperparameters(self) -> tuple[list[float], list[float]]:
         """Return each parameter's learning rate and weight decay. One that is not being trained has zeros."""
         groups = {parameter: group for group in self._loop.optimizer.param_groups for parameter in group["params"]}
-        rates = []
+        learning_rates = []
         weight_decays = []
         for parameter in self._parameters:
             group = groups.get(parameter, {}) if parameter.requires_grad else {}
-            rates.append(self._lr_factor * float(group.get("lr", 0.0)))
+            learning_rates.append(self._lr_factor * float(group.get("lr", 0.0)))
             weight_decays.append(float(group.get("weight_decay", 0.0)))
-        return rates, weight_decays
+        return learning_rates, weight_decays

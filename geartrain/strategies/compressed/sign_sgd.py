@@ -31,8 +31,8 @@ class SignSGD(DDPPreset):
     gradients, or three with momentum. W is the number of workers.
 
     Use it with few workers on a very slow network. With "sign", every element changes by the learning rate in every
-    step, so the rate must be far below that of plain SGD (as with Adam). At 64 workers, gathering signs sends as much
-    as an all-reduce of fp32.
+    step, so the learning rate must be far below that of plain SGD (as with Adam). At 64 workers, gathering signs sends
+    as much as an all-reduce of fp32.
 
     Example:
         >>> str(SignSGD(codec="sign"))

@@ -122,13 +122,13 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         self.check_exchange()
         if self.momentum_correction and not self.exchange_parts.error_feedback:
             raise IncompatibleComponents(
-                "momentum correction is for the values that error feedback sends late, but there are none.\n"
+                "momentum correction requires a lossy codec with error feedback.\n"
                 f"  got: {self}\n"
                 "  use: codec=top_k; or another lossy codec with error_feedback=true; or momentum_correction=false"
             )
         if self.delay and (self.momentum_correction or not self.overlap):
             raise IncompatibleComponents(
-                "a delay overlaps the exchange with the next step, and leaves the momentum to the optimizer.\n"
+                "delay=1 requires overlap, and does not support momentum correction.\n"
                 f"  got: {self}\n"
                 "  use: overlap=true and momentum_correction=false; or delay=0"
             )
@@ -141,7 +141,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         import torch
 
         if self.delay and task.autocast == torch.float16:
-            raise StrategyError(f"{self} cannot skip a delayed float16 overflow; use autocast=torch.bfloat16")
+            raise StrategyError(f"{self} does not support float16 loss scaling; use autocast=torch.bfloat16")
 
     @property
     def effect(self) -> TrainingEffect:

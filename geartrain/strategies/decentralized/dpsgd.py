@@ -139,7 +139,7 @@ class DPSGD(CheckpointingStrategy):
             load_user_mixing(self.graph)
         if self.codec not in ("none", "random_k"):
             raise IncompatibleComponents(
-                f"{self.name}: neighbors share no model, so they mix weights, which codec={self.codec} would damage.\n"
+                f"{self.name}: gossip sends weights, not updates, and codec={self.codec} would corrupt them.\n"
                 f"  use: codec=random_k, or a period; or local_sgd:codec={self.codec}, which sends changes"
             )
         if self.codec == "none" and self.density is not None:

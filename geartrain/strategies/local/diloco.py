@@ -30,7 +30,7 @@ class DiLoCo(LocalSGD):
 
     Args:
         period: inner steps per outer step, 1 or more; 500 in the paper (quoted from memory), 20 here, for short runs.
-        outer_optimizer: as in `local_sgd`; the paper's is "nesterov", with a rate of 0.7 and a momentum of 0.9.
+        outer_optimizer: as in `local_sgd`; the paper's is "nesterov", with learning rate 0.7 and momentum 0.9.
 
     Costs, per worker and round, for M bytes of float32 parameters: an all-reduce, which on a ring of W workers is
     2 M (W - 1)/W bytes. Memory: three float32 copies of the model: theta, v and the change.

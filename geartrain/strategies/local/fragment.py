@@ -156,8 +156,8 @@ class Fragment:
 def _outer_state_dict(optimizer: Optimizer) -> dict[str, Any]:
     """Return the optimizer's whole state dict, without integer keys.
 
-    Some optimizers keep a step count or a decaying rate in their groups. Settings that are still as they were given
-    are left out, so that a resumed loop can have another `outer_lr`.
+    Some optimizers keep a step count or a decaying learning rate in their groups. Settings that are still as they were
+    given are left out, so that a resumed loop can have another `outer_lr`.
     """
     state_dict = optimizer.state_dict()
     groups = []

@@ -159,13 +159,15 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             self.check_separate_rounds(f"local_epochs={self.local_epochs}")
         if self.period_seconds is not None and (self.local_epochs is not None or not self.can_skip_steps):
             other = "local_epochs" if self.can_skip_steps else "its own schedule"
-            raise IncompatibleComponents(f"{self.name}: {other} decides the steps of a round; leave out period_seconds")
+            raise IncompatibleComponents(
+                f"{self.name}: {other} cannot be combined with period_seconds; remove one of them"
+            )
         if self.reset_optimizer:
             self.check_separate_rounds("reset_optimizer")
         if self.outer_lr is None and not options.exchange_parts.codec.keeps_magnitude:
             raise IncompatibleComponents(
-                f"{self.name}: codec={self.codec} loses the size of the changes, so every weight would move by 1.\n"
-                "  give that size as outer_lr, or use codec=scaled_sign"
+                f"{self.name}: codec={self.codec} drops the magnitude of updates, so every weight would move by 1.\n"
+                "  set outer_lr to the step size, or use codec=scaled_sign"
             )
         if isinstance(self.outer_optimizer, UserPart) and self.outer_optimizer.instance is not None:
             raise StrategyError(
@@ -174,13 +176,12 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             )
 
     def check_separate_rounds(self, reason: str) -> None:
-        spanning = {"delay": self.delay_steps, "fragments": self.fragments - 1, "warmup": self.warmup}
-        given = [name for name, value in spanning.items() if value]
-        if given:
-            raise IncompatibleComponents(
-                f"{self.name}: with {reason}, each period must be a round of its own, and with {given[0]} it is not.\n"
-                "  leave out one of them"
-            )
+        options = (("delay", self.delay_steps, 0), ("fragments", self.fragments, 1), ("warmup", self.warmup, 0))
+        for name, value, required in options:
+            if value != required:
+                raise IncompatibleComponents(
+                    f"{self.name}: training with {reason} requires {name}={required}, got {name}={value}"
+                )
 
     # --- the parts, which a preset may replace ------------------------------------------------------------------------
 
@@ -419,7 +420,7 @@ class LocalSGDHooks(StepHooks):
     def __init__(self, strategy: LocalSGD, ctx: Context, loop: TrainingLoop) -> None:
         if strategy.warmup and loop.skip_unused:
             raise StrategyError(
-                f"warmup={strategy.warmup} gives parameters that no rank used a gradient of zero in its steps.\n"
+                f"warmup={strategy.warmup} does not support skip_unused, since unused parameters get zero gradients.\n"
                 "  leave out skip_unused, or warmup=0"
             )
         self._strategy = strategy

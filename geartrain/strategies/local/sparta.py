@@ -69,7 +69,7 @@ class SPARTA(LocalSGD):
         super().__post_init__()
         if self.exchange_options.exchange_parts.error_feedback or not self.takes_the_mean or self.fragments > 1:
             raise IncompatibleComponents(
-                "sparta sends other weights in each round, so it has no fixed fragments, and no history for error "
+                "sparta sends a new subset in each round, so it has no fixed fragments, and no history for error "
                 f"feedback or an outer optimizer.\n  got: {self}\n"
                 "  use: local_sgd with codec=random_k and error_feedback=true"
             )

@@ -1,4 +1,4 @@
-"""Streaming DiLoCo: the fragments of a model take their outer steps in turn, while the inner steps go on."""
+"""Streaming DiLoCo: the fragments of a model take their outer steps in turn, while the inner steps continue."""
 
 from __future__ import annotations
 

@@ -22,7 +22,8 @@ class AsyncSGD(AsyncServerStrategy):
 
         worker i:   g <- gradient at w_i;  push g;  w_i <- w
         server:     once K gradients have arrived, the k-th computed tau_k updates ago:
-                        w <- w - alpha_t * (1/K) sum_k g_k      the task's optimizer, its rate times alpha_t / alpha_0
+                        w <- w - alpha_t * (1/K) sum_k g_k      the task's optimizer, with lr scaled by alpha_t /
+                        alpha_0
 
         lr_schedule = "damped"       alpha_t = alpha_0 / (1 + tau_max / (1 - m)),   m: SGD's momentum, or else 0
                       "static"       alpha_t = alpha_0 / (1 + tau_max)
@@ -51,8 +52,8 @@ class AsyncSGD(AsyncServerStrategy):
     step, and t_apply the time of an update.
 
     Use it if workers differ in speed or may fail. Do not use it with a high learning rate and many workers: the highest
-    stable rate falls like 1/tau, and momentum lowers it further. One server sends and receives W M per round of all
-    workers; with a fast network and equal workers, `ddp` is better.
+    stable learning rate falls like 1/tau, and momentum lowers it further. One server sends and receives W M per round
+    of all workers; with a fast network and equal workers, `ddp` is better.
 
     Example:
         >>> str(AsyncSGD(grads_per_update=2, max_staleness=4, lr_schedule="per_update"))

@@ -46,7 +46,7 @@ class AutoJob:
     """What a strategy is chosen for.
 
     Attributes:
-        workload, placement, batch, compute_model: See `Strategy.cost`. Speeds in `placement` are those of the shares.
+        workload, placement, batch, compute_model: See `CostModel.step_cost`. `placement` has the speeds of the shares.
         task: None in a prediction and in a user's loop.
         steps: The length of the run, or None if it is not known.
         exact: Whether the weights must be those of `ddp`.

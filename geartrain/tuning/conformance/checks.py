@@ -213,7 +213,7 @@ class ConformanceSuite:
         return outcome
 
     def check_predicted_traffic(self, strategy: Strategy) -> CheckOutcome:
-        """Compare the bytes and messages that each rank sends with the prediction of `Strategy.cost`.
+        """Compare the bytes and messages that each rank sends with the prediction of `CostModel.step_cost`.
 
         Traffic is counted over the strategy's second communication period.
         """
@@ -231,10 +231,10 @@ class ConformanceSuite:
             if not self._traffic_matches_prediction(sent, expected, placement.num_ranks):
                 return CheckOutcome(
                     "differs",
-                    f"rank {rank} sent {sent.nbytes:.10g} B in {sent.messages:g} messages per step, but cost() gives "
+                    f"rank {rank} sent {sent.nbytes:.10g} B in {sent.messages:g} messages per step, expected "
                     f"{expected.nbytes:.10g} B in {expected.messages:g}",
                 )
-        return CheckOutcome("passed", "traffic against cost()")
+        return CheckOutcome("passed", "traffic against step_cost()")
 
     def check_resume(self, strategy: Strategy) -> CheckOutcome:
         """Check that a run resumed from a checkpoint matches an uninterrupted one, with randomness left enabled."""
@@ -374,7 +374,7 @@ class ConformanceSuite:
 
     def _likely_mismatch_cause(self, strategy: Strategy, workers: int) -> str:
         if strategy.effect != "exact":
-            return "If one worker is not meant to equal a plain loop, set `matches_single_process = False`."
+            return "If one worker should differ from a plain loop, set `matches_single_process = False` in its Claims."
         if self._has_batch_norm and workers > 1:
             return self.split_advice(strategy)
         if strategy == parse("ddp") or self._ddp_baseline_outcome.status == "differs":
@@ -389,15 +389,15 @@ class ConformanceSuite:
 
     def _why_traffic_is_unknown(self, strategy: Strategy) -> str | None:
         if not CostModel.of(strategy).is_analytical:
-            return "it has no cost() to compare with"
+            return "it has no cost model to compare with"
         if strategy.requirements.timing_dependent:
             return "its messages depend on timing"
         if strategy.requirements.data_dependent:
-            return "its messages depend on the data, so cost() gives only their mean"
+            return "its messages depend on the data, so the cost model gives only their mean"
         if not self._runs_full_sync_period(strategy):
             return _long_sync_period_hint(strategy)
         if self.task.sync_batch_norm:
-            return "cost() omits the messages of sync_batch_norm"
+            return "the cost model omits the messages of sync_batch_norm"
         if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
             return "it sends activations, and the shapes of the batches vary"
         if self._traced_workload is None:

@@ -82,7 +82,7 @@ class StrategyCheckReport(Result):
         for strategy in self.unverified:
             yield Paragraph(
                 f"{strategy}: its update rule is NOT verified, because no check could compare several workers with a "
-                "known result. A strategy declares such special cases in `equivalences()`.",
+                "known result. A strategy declares such special cases in `Claims.equivalences()`.",
                 "yellow",
             )
         yield Paragraph("")

@@ -114,7 +114,7 @@ def search(
         task, cluster, compute: See `geartrain.Run`. The race ignores the cluster's faults; the finalists meet them.
         workers: A number of workers, or several to choose from.
         target_loss, target_metric: See `geartrain.compare`. Default: what `ddp` reaches in `steps`.
-        strategies: Race only these, with the values of their `search_space` for the options that they do not set.
+        strategies: Race only these, with the values of their `SearchSpace` for the options that they do not set.
             Default: all registered strategies that suit the task.
         batch: One or more global batch sizes to choose from. Default: from an eighth to eight times the task's.
         lr_scales: The multiples of the task's learning rate from which its search starts. Default: 1 and 2.
