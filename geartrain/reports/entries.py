@@ -96,7 +96,7 @@ class Entry:
 
     @property
     def may_reach_target_later(self) -> bool:
-        """Whether some seeds have missed the target, and all of these might have reached it had they gone on."""
+        """Whether some seeds have missed the target, and all of these might have reached it had they continued."""
         missed = [run for run in self.runs if run.timing.time_to_target is None]
         return bool(missed) and all(run.may_reach_target_later for run in missed)
 

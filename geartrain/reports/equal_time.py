@@ -60,5 +60,5 @@ def is_short_of(run: RunResult, seconds: float) -> bool:
 
 
 def cut_short_before(entries: Iterable[Entry], seconds: float) -> list[Entry]:
-    """Return the entries that might have reached the target in less than `seconds` had they gone on."""
+    """Return the entries that might have reached the target in less than `seconds` had they continued."""
     return [entry for entry in entries if entry.may_reach_target_later and entry.least_time_to_target < seconds]

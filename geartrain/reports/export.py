@@ -75,7 +75,7 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
     if kind not in _DESTINATIONS:
         raise UnknownNameError("tracker", kind, _DESTINATIONS)
     if not target:
-        raise ConfigurationError(f"say where to: {kind}:{_DESTINATIONS[kind]}")
+        raise ConfigurationError(f"the export needs a destination: {kind}:{_DESTINATIONS[kind]}")
     paths = [folders] if isinstance(folders, str | Path) else folders
     damage: list[str] = []
     loaded = read_runs([parse_location(path) for path in paths], damage.append)
@@ -83,7 +83,7 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
         raise TaskError("\n".join([*damage, "  nothing was exported; give only the folders of intact runs"]))
     saved = {run.out: run for run in loaded if run.out is not None}
     if not saved:
-        raise ConfigurationError("none of these runs has left files that could be sent")
+        raise ConfigurationError("there is nothing to export: none of these runs has saved files")
     runs = []
     for run, name in zip(saved.values(), _unique_run_names(saved), strict=True):
         runs.append(ExportedRun(name, run_config(run), run_summary(run), _step_rows(run)))

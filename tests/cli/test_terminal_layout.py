@@ -18,8 +18,8 @@ DIGITS = "--task digits --cluster ethernet-1g"
 STRATEGIES = "--strategies ddp,parameter_server:servers=2,chunk_size=64KiB,overlap=true"
 
 FIRST_LINES = {
-    f"compare {DIGITS} {STRATEGIES} --workers 2 --steps 2 --jobs 1": "2 workers do not pay",
-    f"compare {DIGITS} --strategies ddp --workers 2 --steps 2 --seeds 0,1 --jobs 1": ".*not pay.*\nddp takes",
+    f"compare {DIGITS} {STRATEGIES} --workers 2 --steps 2 --jobs 1": "2 workers are no faster",
+    f"compare {DIGITS} --strategies ddp --workers 2 --steps 2 --seeds 0,1 --jobs 1": ".*no faster.*\nddp takes",
     "compare --workload alexnet --cluster ethernet-1g --strategies single --ranks 1 --batch 99999 --steps 1 --jobs 1": (
         "1 of 1 run would not fit in memory"
     ),

@@ -40,7 +40,7 @@ def test_csv(folder, losses, tmp_path):
 def test_invalid_export_target_raises(folder, tmp_path, monkeypatch):
     with pytest.raises(UnknownNameError, match="did you mean 'tensorboard'"):
         geartrain.export(folder, to="tensorbord:x")
-    with pytest.raises(ConfigurationError, match="say where to: wandb:PROJECT"):
+    with pytest.raises(ConfigurationError, match="needs a destination: wandb:PROJECT"):
         geartrain.export(folder, to="wandb")
     monkeypatch.setitem(sys.modules, "wandb", None)
     with pytest.raises(ConfigurationError, match="pip install wandb"):

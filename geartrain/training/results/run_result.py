@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 ONE_WORKER = "one worker"
-"""Stands for the strategy in the runs that tell whether distributing pays, unless `single` is among those compared."""
+"""The strategy name of the single-worker baseline of a comparison that does not include `single`."""
 
 
 class ModelSource(Protocol):
@@ -351,7 +351,7 @@ class RunResult(FieldGroup):
     def _require_model(self) -> ModelSource:
         if self._trained_model is None:
             raise ConfigurationError(
-                "only a result that geartrain.train returned holds its model\n"
+                "result.model is only available on a result that geartrain.train returned\n"
                 "  a run that kept its model has it in the subfolder `model` of its folder"
             )
         return self._trained_model
@@ -367,7 +367,7 @@ class RunResult(FieldGroup):
     def best_model(self) -> nn.Module:
         """The model of the best checkpoint, in the same form as `model`. Needs `keep_best`."""
         if self._best_model is None:
-            raise ConfigurationError("only a result that geartrain.train returned with keep_best holds a best model")
+            raise ConfigurationError("result.best_model is only available from geartrain.train with keep_best")
         return self._best_model.load()
 
     @property

@@ -9,7 +9,6 @@ Each rank is a process with these threads:
     communication   each transfer from `ready` to `done`; overlapping transfers get separate rows
     background task NAME
                     stalls and spans of that task
-    host            a script's data loading, Python code and other host work, with source lines
     faults          faults injected into the rank's node or link
 
 Times are in microseconds, rounded to three decimals. The output is deterministic.
@@ -17,7 +16,7 @@ Times are in microseconds, rounded to three decimals. The output is deterministi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -31,29 +30,26 @@ MAX_TRACE_EVENTS = 200_000
 ChromeEvent = dict[str, Any]
 TimelineSlice = tuple[float, float, str, str, dict[str, Any]]
 """(begin, end, thread, name, arguments) of an event."""
-HostSlices = Mapping[int, Sequence[TimelineSlice]]
-"""The events of the thread "host", by rank."""
 
 
-def chrome_trace(record: RunRecord, breakdown: RunBreakdown, host: HostSlices | None = None) -> dict[str, Any]:
+def chrome_trace(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
     """Return a JSON-compatible Chrome trace of a run's first steps that communicate, or else of its start.
 
     It covers at most `MAX_TRACE_STEPS` steps, and fewer if they exceed `MAX_TRACE_EVENTS` events. The metadata records
     the window, and the step with which a timeline should begin.
     """
-    host = host or {}
     steps = sorted({step.step for rank in breakdown.ranks for step in rank.steps})
     busy_step = _first_busy_step(breakdown, steps[1:])
     if busy_step is not None:
         steps = steps[steps.index(busy_step) - 1 :]
-    window = _exported_time_window(record, breakdown, host, steps[:MAX_TRACE_STEPS])
+    window = _exported_time_window(record, breakdown, steps[:MAX_TRACE_STEPS])
     events: list[ChromeEvent] = []
     for log, rank in zip(record.logs, breakdown.ranks, strict=True):
         faults: list[TimelineSlice] = []
         for incident in record.incidents:
             if log.rank in incident.ranks:
                 faults.append((incident.begin, incident.end, "faults", incident.what, {}))
-        events.extend(_rank_events(log, rank, window, faults, host.get(log.rank, ())))
+        events.extend(_rank_events(log, rank, window, faults))
     metadata = {"engine": record.engine, "virtual": record.virtual, "begin": window[0], "end": window[1]}
     if busy_step is not None:
         metadata["busy_step"] = busy_step
@@ -77,17 +73,15 @@ def _first_busy_step(breakdown: RunBreakdown, steps: Sequence[int]) -> int | Non
     return next(step for step in steps if 2 * sent[step] >= most)
 
 
-def _exported_time_window(
-    record: RunRecord, breakdown: RunBreakdown, host: HostSlices, steps: Sequence[int]
-) -> Interval:
+def _exported_time_window(record: RunRecord, breakdown: RunBreakdown, steps: Sequence[int]) -> Interval:
     """Return the time range of as many of `steps` as `MAX_TRACE_EVENTS` allows."""
     if not steps:  # a script logs none
         end = max((rank.total.end for rank in breakdown.ranks), default=0.0)
-        while _count_events(record, breakdown, host, (0.0, end)) > MAX_TRACE_EVENTS:
+        while _count_events(record, breakdown, (0.0, end)) > MAX_TRACE_EVENTS:
             end /= 2
         return 0.0, end
     begin, end = _time_range_of_steps(breakdown, set(steps))
-    while len(steps) > 1 and _count_events(record, breakdown, host, (begin, end)) > MAX_TRACE_EVENTS:
+    while len(steps) > 1 and _count_events(record, breakdown, (begin, end)) > MAX_TRACE_EVENTS:
         steps = steps[: len(steps) // 2]
         _, end = _time_range_of_steps(breakdown, set(steps))
     return begin, end
@@ -98,14 +92,13 @@ def _time_range_of_steps(breakdown: RunBreakdown, steps: set[int]) -> Interval:
     return min(times.begin for times in chosen), max(times.end for times in chosen)
 
 
-def _count_events(record: RunRecord, breakdown: RunBreakdown, host: HostSlices, window: Interval) -> int:
+def _count_events(record: RunRecord, breakdown: RunBreakdown, window: Interval) -> int:
     """Estimate the number of events (transfers, stalls and spans) in a window."""
     count = 0
     for log, rank in zip(record.logs, breakdown.ranks, strict=True):
         count += sum(window[0] <= op.posted < window[1] for op in log.ops)
         count += sum(window[0] <= stall.begin < window[1] for stall in rank.stalls)
         count += sum(window[0] <= span.begin < window[1] for span in log.spans)
-        count += sum(window[0] <= begin < window[1] for begin, *_ in host.get(log.rank, ()))
     return count
 
 
@@ -114,7 +107,6 @@ def _rank_events(
     rank: RankBreakdown,
     window: Interval,
     faults: Sequence[TimelineSlice],
-    host_slices: Sequence[TimelineSlice],
 ) -> Iterator[ChromeEvent]:
     task_names = sorted({b.task_name for b in log.blocked} | {span.task_name for span in log.spans})
     rows = _assign_transfers_to_timeline_rows(_comm_ops_in_window(log, rank, window))
@@ -123,15 +115,13 @@ def _rank_events(
     names += [f"background task {name}" for name in task_names if name]
     if faults:
         names.append("faults")
-    if host_slices:
-        names.append("host")
     tids = {name: tid for tid, name in enumerate(names)}
     yield _metadata_event(rank.rank, "process_name", {"name": f"rank {rank.rank} ({rank.role})"})
     yield _metadata_event(rank.rank, "process_sort_index", {"sort_index": rank.rank})
     for name, tid in tids.items():
         yield _metadata_event(rank.rank, "thread_name", {"name": name}, tid)
         yield _metadata_event(rank.rank, "thread_sort_index", {"sort_index": tid}, tid)
-    slices = [*_main_thread_timeline_slices(log, rank), *_background_task_timeline_slices(log), *faults, *host_slices]
+    slices = [*_main_thread_timeline_slices(log, rank), *_background_task_timeline_slices(log), *faults]
     for begin, end, thread, name, args in slices:
         begin = max(begin, window[0])
         end = min(end, window[1])

@@ -116,9 +116,9 @@ def compare(
             one worker, with the global batch of the most workers, and is ranked against them.
             Several batch sizes need a target. Every strategy, and one worker, is then reported at its best.
         steps: Number of training steps. Default: 50 for a task, 3 for a workload; more if needed to time a whole
-            period of each strategy. With a target, `Task.schedule_steps()` or else 500, and rivals get equal time:
-            a run that could still win goes on, up to ten times these steps or the end of the schedule. A learning
-            rate or batch size that has lost to its strategy's best stops sooner.
+            period of each strategy. With a target, `Task.schedule_steps()` or else 500, and all strategies get equal
+            time: a run that could still win continues, up to ten times these steps or the end of the schedule. A
+            learning rate or batch size that has lost to its strategy's best stops sooner.
         seeds: A number of seeds, which start at 0, or a list of particular ones. A seed determines the weights, the
             data order and the cluster's jitter. With several, the mean and the standard deviation are reported.
         lr_scales: Search the learning rate. Every strategy trains with each of these multiples of the task's learning

@@ -30,10 +30,10 @@ BASELINE_STEPS = 8
 MAX_STEPS_FACTOR = 10
 """A run with cheap steps gets at most this multiple of a comparison's `steps`, which bounds its cost (chosen)."""
 
-RateSearchKey = tuple[str, str, int, int]
+LrSearchKey = tuple[str, str, int, int]
 
 
-def rate_search_key(setup: RunSetup) -> RateSearchKey:
+def lr_search_key(setup: RunSetup) -> LrSearchKey:
     """Return what the runs of one learning-rate search have in common."""
     return setup.strategy, setup.cluster, setup.workers, setup.batch
 
@@ -79,12 +79,12 @@ class Adjustments:
 
     Attributes:
         step_limits: The steps of runs, by the names of their folders. Any other run has the comparison's `steps`.
-        added_lr_scales: The scales that extend a search whose best scale was at its edge, by `rate_search_key`.
+        added_lr_scales: The scales that extend a search whose best scale was at its edge, by `lr_search_key`.
         one_worker_clusters: The names of the clusters on which one worker alone is trained to the target.
     """
 
     step_limits: Mapping[str, int] = field(default_factory=dict)
-    added_lr_scales: Mapping[RateSearchKey, Sequence[float]] = field(default_factory=dict)
+    added_lr_scales: Mapping[LrSearchKey, Sequence[float]] = field(default_factory=dict)
     one_worker_clusters: Sequence[str] = ()
 
 
@@ -154,7 +154,7 @@ class Grid:
 
     @property
     def most_steps(self) -> int:
-        """The steps beyond which no run goes on, however cheap they are."""
+        """The steps beyond which no run continues, however cheap they are."""
         most = MAX_STEPS_FACTOR * self.options.steps
         if self.options.schedule_steps is not None:
             most = min(most, self.options.schedule_steps)
@@ -254,7 +254,7 @@ class Grid:
         names = Counter(folder_name(job.setup) for job in self.jobs if not job.is_baseline)
         for name, count in names.items():
             if count > 1:
-                raise ConfigurationError(f"the grid holds {name!r} twice; leave one of them")
+                raise ConfigurationError(f"the comparison has {name!r} twice; remove the duplicate")
 
     def _check_options(self) -> None:
         run = self.runs[0]

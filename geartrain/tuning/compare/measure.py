@@ -1,4 +1,4 @@
-"""Measures one run of a comparison. A failure becomes its result, so that the other runs go on."""
+"""Measures one run of a comparison. A failure becomes its result, so that the other runs continue."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def measure_run(
     """Train or simulate `run`, save its files in `options.out`, and return its result, without the model.
 
     The result also has the analytical model's prediction and, if the cluster injects faults, the times without them.
-    Under a launcher, all processes call this. An error is raised only if they can no longer go on together.
+    Under a launcher, all processes call this. An error is raised only if they can no longer continue together.
 
     Args:
         engines: Those that the runs of the comparison share.

@@ -32,7 +32,7 @@ from geartrain.reports.loader import (
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.training.results.run_result import ONE_WORKER, Baseline, RunSetup
 from geartrain.training.trace.run_files import REPORT_FILE, RUN_FILE, checksummed_json, pretty_json, to_jsonable
-from geartrain.tuning.compare.grid import Adjustments, Grid, RateSearchKey, folder_name, rate_search_key
+from geartrain.tuning.compare.grid import Adjustments, Grid, LrSearchKey, folder_name, lr_search_key
 from geartrain.tuning.compare.saved_task import check_saved_task_is_trusted
 
 OP_TIMINGS_FILE = "compute.json"
@@ -116,10 +116,10 @@ def _given_steps(saved: SavedGrid) -> int:
 
 def _saved_adjustments(saved: SavedGrid, grid: Grid) -> Adjustments:
     """Return what the `saved` comparison has decided, for `grid`, which may have more steps or other workers."""
-    added: dict[RateSearchKey, list[float]] = {}
+    added: dict[LrSearchKey, list[float]] = {}
     for setup in saved.runs.values():
         if setup.lr_scale is not None and _has_added_scale(setup, saved):
-            scales = added.setdefault(rate_search_key(setup), [])
+            scales = added.setdefault(lr_search_key(setup), [])
             if setup.lr_scale not in scales:  # each seed repeats it
                 scales.append(setup.lr_scale)
 
@@ -171,7 +171,7 @@ def restore_arguments(folder: Path, given: Mapping[str, Any]) -> dict[str, Any]:
     saved = read_grid(folder)
     if not saved.restorable:
         raise ConfigurationError(
-            f"the comparison in {str(folder)!r} was begun with Python objects: "
+            f"the comparison in {str(folder)!r} was started with Python objects: "
             "continue with the same call of geartrain.compare and resume=True"
         )
     arguments: dict[str, Any] = dict(saved.arguments)
@@ -217,7 +217,7 @@ def check_input_files(folder: Path, saved: Mapping[str, str], current: Mapping[s
     if changed:
         raise ConfigurationError(
             "the runs in {!r} were started with other versions of the files {}\n"
-            "  restore them to resume, or start anew in another folder with {}",
+            "  restore them to resume, or start over in another folder with {}",
             str(folder),
             ", ".join(changed),
             Option("out"),
@@ -245,7 +245,7 @@ def _check_resumable(folder: Path, saved: SavedGrid, grid: Grid) -> None:
     if differences:
         lines = [*_argument_differences(saved.arguments, grid.arguments), *differences]
         raise ConfigurationError(
-            f"the grid in {str(folder)!r} has another configuration:\n"
+            f"the grid in {str(folder)!r} has different options:\n"
             + "".join(f"  {line}\n" for line in lines[:_MAX_LISTED_DIFFERENCES])
             + "  resume with the original options, or start a new one in another folder"
         )

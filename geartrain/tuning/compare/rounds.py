@@ -1,7 +1,7 @@
 """Decides between the rounds of a comparison which runs come next, and how many steps each of them gets.
 
-With a target, rivals get equal time. A run is not stopped by a clock, because one that reads it cannot be replayed on
-other networks. Its time is converted to steps instead, and if these were too few, it runs again with more.
+With a target, all strategies get equal time. A run is not stopped by a clock, because one that reads it cannot be
+replayed on other networks. Its time is converted to steps instead, and if these were too few, it runs again with more.
 
 A decision rests only on the results of whole rounds, and is saved before the next one begins. So it does not depend on
 the order in which runs finish, or on an interruption.
@@ -19,7 +19,7 @@ from geartrain.reports.equal_time import cut_short_before, is_short_of, time_of_
 from geartrain.reports.ranking import rank_runs
 from geartrain.training.results.run_result import RunResult, RunSetup
 from geartrain.training.task.definition import data_sources
-from geartrain.tuning.compare.grid import Adjustments, Grid, Job, folder_name, rate_search_key
+from geartrain.tuning.compare.grid import Adjustments, Grid, Job, folder_name, lr_search_key
 from geartrain.tuning.compare.retiming import training_key
 
 MAX_ADDED_LR_SCALES = 4
@@ -29,7 +29,7 @@ _EXTENSION_MARGIN = 1.1
 """A run that needs more time gets this multiple of the estimated steps, so that it rarely runs a third time."""
 
 _TUNING_MARGIN = 1.5
-"""Another rate or batch size first gets this multiple of the steps in which it could equal the best one so far."""
+"""Another learning rate or batch size first gets this multiple of the steps in which it could equal the best one."""
 
 _SearchKey = tuple[str, str, int]
 
@@ -133,11 +133,11 @@ def _time_to_beat(best: Entry, reached: Sequence[Entry]) -> float:
     """Return the mean time after which any setting of a strategy has lost. `best` is its best one so far."""
     if best.statistics("time_to_target"):
         return time_to_lose(best, beyond_spread=False)
-    rivals = [entry for entry in reached if entry.workers == best.workers]
-    if not rivals:  # it competes with the most workers, which a verdict ranks
+    baselines = [entry for entry in reached if entry.workers == best.workers]
+    if not baselines:  # it competes with the most workers, which a verdict ranks
         most_workers = max(entry.workers for entry in reached)
-        rivals = [entry for entry in reached if entry.workers == most_workers]
-    return time_to_lose(min(rivals, key=lambda entry: entry.least_time_to_target), beyond_spread=True)
+        baselines = [entry for entry in reached if entry.workers == most_workers]
+    return time_to_lose(min(baselines, key=lambda entry: entry.least_time_to_target), beyond_spread=True)
 
 
 def _next_evaluation(job: Job, steps: float, most_steps: int) -> int:
@@ -171,7 +171,7 @@ def _widen_searches(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
         return grid.adjustments
     added = dict(grid.adjustments.added_lr_scales)
     for search in tuning_searches(results):
-        key = rate_search_key(best_entry(search).runs[0].setup)
+        key = lr_search_key(best_entry(search).runs[0].setup)
         scales = added.get(key, ())
         scale = next_lr_scale(search)
         if scale is not None and len(scales) < MAX_ADDED_LR_SCALES:

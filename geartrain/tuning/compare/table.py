@@ -230,7 +230,7 @@ def equal_time_legend(grid: Grid) -> list[str]:
     extended = dict.fromkeys(setup.strategy for setup in grid.setups.values() if setup.max_steps > steps)
     if not extended:
         return []
-    return [f"For equal time, {', '.join(extended)} went on beyond {steps} steps; the limit is {grid.most_steps}."]
+    return [f"For equal time, {', '.join(extended)} continued beyond {steps} steps; the limit is {grid.most_steps}."]
 
 
 def column_legends(grid: Grid, results: Sequence[RunResult]) -> list[str]:

@@ -57,7 +57,7 @@ def end_of_schedule(task: Task, steps: int, most_steps: int) -> int | None:
     scheduler = task.build_scheduler(optimizer)
     if scheduler is None or plateau_mode(task) is not None:
         return None
-    last_step = 0  # with a positive rate. Two more are tried, because a cosine touches 0 and rises again.
+    last_step = 0  # with a positive learning rate. Two more are tried, because a cosine touches 0 and rises again.
     # A scheduler warns that the optimizer has not stepped, and may refuse to go beyond its end.
     with catch_warnings(action="ignore"), suppress(Exception):
         for step in range(1, most_steps + 3):

@@ -1,1 +1,1 @@
-"""Searches strategies, their options, the batch size and the learning rate for the soonest way to a target."""
+"""Searches strategies, their options, the batch size and the learning rate for the fastest way to a target."""

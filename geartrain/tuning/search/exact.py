@@ -17,7 +17,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Strategy
 from geartrain.tuning.search.candidate import Candidate
-from geartrain.tuning.search.race import Entries, affordable, best_of, climb, race
+from geartrain.tuning.search.race import RaceEntries, affordable, best_of, climb, race
 from geartrain.tuning.search.space import Family, StepPredictor
 from geartrain.tuning.search.trainings import Trainings
 
@@ -75,20 +75,20 @@ class ExactTraining:
         """Return `strategy` with the learning rate that is best for exact training."""
         return Candidate(strategy=strategy, workers=workers, batch=batch, lr_scale=self.tuned[batch].lr_scale)
 
-    # --- rates and batch sizes ----------------------------------------------------------------------------------------
+    # --- learning rates and batch sizes -------------------------------------------------------------------------------
 
     def tune(self, batches: Sequence[int], lr_scales: Sequence[float], max_steps: int) -> None:
-        """Tune the rate for the given `batches`, or else for the learner's and as many doublings and halvings as pay.
+        """Tune the learning rate for `batches`, or else double and halve the batch size while that is faster.
 
         Raises:
             RunError: If the task fails, or if no batch size reaches the target in `max_steps`.
         """
         leaders = []
         for batch in sorted(batches or [self._learner.batch], reverse=True):
-            rates = lr_scales or (1.0, 2.0)
+            scales = lr_scales or (1.0, 2.0)
             if self.tuned:
-                rates = (self.tuned[min(self.tuned)].lr_scale,)
-            leaders.append(self._tune_rate(batch, rates, (2, 0.5), max_steps))
+                scales = (self.tuned[min(self.tuned)].lr_scale,)
+            leaders.append(self._tune_learning_rate(batch, scales, (2, 0.5), max_steps))
         if not self.tuned:
             raise self._missed_target_error(best_of(self._trainings, leaders), max_steps)
         if not batches:
@@ -111,7 +111,7 @@ class ExactTraining:
             if not affordable(self._trainings, {start: 1.0}, 3 * limit, _BUDGET_SHARE):
                 self.skipped_batches.append(batch)
                 return
-            self._tune_rate(batch, (scale,), (factor,), limit)
+            self._tune_learning_rate(batch, (scale,), (factor,), limit)
             if batch not in self.tuned:
                 return
             if factor > 1:
@@ -121,10 +121,12 @@ class ExactTraining:
             if not MIN_GAIN * after.seconds < before.seconds:
                 return
 
-    def _tune_rate(self, batch: int, rates: Sequence[float], factors: Sequence[float], limit: float) -> Candidate:
+    def _tune_learning_rate(
+        self, batch: int, scales: Sequence[float], factors: Sequence[float], limit: float
+    ) -> Candidate:
         """Return the best candidate with this batch size, and add it to `tuned` if it reaches the target."""
         trainings = self._trainings
-        entries = {replace(self._learner, batch=batch, lr_scale=rate): 1.0 for rate in rates}
+        entries = {replace(self._learner, batch=batch, lr_scale=scale): 1.0 for scale in scales}
         first_deadline = limit
         if not self.tuned:
             first_deadline = limit / 8  # so that the first to arrive stops the others
@@ -135,14 +137,14 @@ class ExactTraining:
             return leader
         if curve.diverged:
             factors = (0.5,)
-        # The first rate is tuned at any cost, since nothing can be compared without it.
+        # The first learning rate is tuned at any cost, since nothing can be compared without it.
         share = _BUDGET_SHARE if self.tuned else math.inf
         may_climb_in_vain = not self.tuned
 
-        def neighbors(candidate: Candidate) -> Entries:
-            # A further batch size that misses the target with two rates is given up.
+        def neighbors(candidate: Candidate) -> RaceEntries:
+            # A further batch size that misses the target with two learning rates is given up.
             if candidate == leader or may_climb_in_vain or trainings.curves[candidate].steps_to_target is not None:
-                return other_rates(candidate, factors, 1.0)
+                return other_learning_rates(candidate, factors, 1.0)
             return {}
 
         self._note(leader)
@@ -221,7 +223,7 @@ class ExactTraining:
         return estimates
 
 
-def other_rates(candidate: Candidate, factors: Sequence[float], step_time: float) -> Entries:
+def other_learning_rates(candidate: Candidate, factors: Sequence[float], step_time: float) -> RaceEntries:
     """Return `candidate` with its learning rate multiplied by each of `factors`."""
     entries = {}
     for factor in factors:

@@ -10,8 +10,8 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.tuning.layout_search.base import LayoutSearch
 from geartrain.tuning.search.candidate import Candidate
-from geartrain.tuning.search.exact import MIN_GAIN, ExactTraining, TimeEstimate, other_rates
-from geartrain.tuning.search.race import Entries, affordable, best_of, climb, race, rank
+from geartrain.tuning.search.exact import MIN_GAIN, ExactTraining, TimeEstimate, other_learning_rates
+from geartrain.tuning.search.race import RaceEntries, affordable, best_of, climb, race, rank
 from geartrain.tuning.search.shortlist import shortlist, suits_length
 from geartrain.tuning.search.space import Family, StepPredictor
 from geartrain.tuning.search.trainings import Trainings
@@ -48,7 +48,7 @@ class Finalists:
 
     @property
     def all(self) -> list[TimeEstimate]:
-        """The finalists and their exact rivals."""
+        """The finalists and their exact baselines."""
         estimates = filter(None, [self.one_worker, self.ddp, self.layout, *self.raced])
         return list({estimate.candidate: estimate for estimate in estimates}.values())
 
@@ -87,12 +87,12 @@ def find_finalists(
     if layout is not None and not MIN_GAIN * layout.seconds < min(ddp.seconds, one_worker.seconds):
         layout = None
 
-    rival = min(filter(None, [one_worker, ddp, layout]), key=lambda estimate: estimate.seconds)
-    if math.isinf(rival.seconds):  # nothing exact fits in memory
-        rival = replace(rival, step_time=_longest_step(trainings))
-    listed = shortlist(families, exact, predict, rival)
+    baseline = min(filter(None, [one_worker, ddp, layout]), key=lambda estimate: estimate.seconds)
+    if math.isinf(baseline.seconds):  # nothing exact fits in memory
+        baseline = replace(baseline, step_time=_longest_step(trainings))
+    listed = shortlist(families, exact, predict, baseline)
     listed = [estimate for estimate in listed if estimate.candidate not in trainings.curves]
-    raced, num_entries = _race_shortlist(trainings, exact, families, predict, listed, _MARGIN * rival.seconds)
+    raced, num_entries = _race_shortlist(trainings, exact, families, predict, listed, _MARGIN * baseline.seconds)
     return Finalists(
         raced=raced,
         ddp=ddp,
@@ -121,24 +121,26 @@ def _race_shortlist(
     if not listed:
         return [], 0
     horizon = min(limit, *(estimate.seconds for estimate in listed))
-    entries: Entries = {estimate.candidate: estimate.step_time for estimate in listed}
+    entries: RaceEntries = {estimate.candidate: estimate.step_time for estimate in listed}
     # Tuning exact training may have used up the budget, and a search in which nothing races has no answer.
     num_entries = max(_NUM_FINALISTS, len(affordable(trainings, entries, horizon, _FIRST_RACE_SHARE)))
     entries = dict(list(entries.items())[:num_entries])
     earlier = set(trainings.curves)
     race(trainings, entries, horizon / 3, limit, _MARGIN)
 
-    # Those that lasted longest lead, even if none has reached the target: they may only lack the right rate.
+    # Those that lasted longest lead, even if none has reached the target: they may only lack the right learning rate.
     leaders = sorted(entries, key=lambda candidate: rank(trainings, candidate))[:_NUM_FINALISTS]
     leader = best_of(trainings, leaders)
     horizon = min(limit, trainings.curves[leader].time_to_target or math.inf)
     challengers: dict[Candidate, float] = {}
     for candidate in leaders:
-        challengers |= other_rates(candidate, (2, 0.5), trainings.curves[candidate].step_time or entries[candidate])
+        challengers |= other_learning_rates(
+            candidate, (2, 0.5), trainings.curves[candidate].step_time or entries[candidate]
+        )
     field = {leader: entries[leader], **affordable(trainings, challengers, horizon, 1.0)}
     race(trainings, field, horizon / 2, limit, _MARGIN)
 
-    def neighbors(candidate: Candidate) -> Entries:
+    def neighbors(candidate: Candidate) -> RaceEntries:
         return _neighbors(candidate, trainings, exact, families, predict)
 
     leader = best_of(trainings, field)
@@ -149,8 +151,8 @@ def _race_shortlist(
 
 def _neighbors(
     leader: Candidate, trainings: Trainings, exact: ExactTraining, families: Sequence[Family], predict: StepPredictor
-) -> Entries:
-    """Return the leader with the next rates, batch sizes and values of its options, if they might be faster."""
+) -> RaceEntries:
+    """Return the leader with the next learning rates, batch sizes and option values, if they might be faster."""
     curve = trainings.curves[leader]
     assert curve.step_time and curve.steps_to_target and curve.time_to_target, "the leader has reached the target"
     others = []
@@ -175,7 +177,7 @@ def _neighbors(
         estimate = TimeEstimate(other, learning * steps, step_time)
         if estimate.seconds <= curve.time_to_target and suits_length(other.strategy, steps):
             estimates.append(estimate)
-    entries = dict(other_rates(leader, (2, 0.5), curve.step_time))
+    entries = dict(other_learning_rates(leader, (2, 0.5), curve.step_time))
     for estimate in sorted(estimates, key=lambda estimate: estimate.seconds):
         if estimate.candidate.strategy.effect != "exact":
             entries[estimate.candidate] = estimate.step_time

@@ -120,7 +120,8 @@ def open_search_folder(path: Path, new: SavedSearch, *, resume: bool, overwrite:
         differences = diff_configs(saved.job, new.job)
         if differences:
             raise ConfigurationError(
-                "the search in {!r} had another job:\n{}  resume with the original options, or start anew "
+                "the search in {!r} was started with different options:\n{}"
+                "  resume with the original options, or start over "
                 "with {} or in another folder",
                 str(path),
                 "".join(f"  {line}\n" for line in differences[:5]),
@@ -142,7 +143,7 @@ def restore_search_arguments(path: Path, given: Mapping[str, Any]) -> dict[str, 
     arguments = _read_search(path).arguments
     if arguments is None:
         raise ConfigurationError(
-            f"the search in {str(path)!r} was begun with Python objects: "
+            f"the search in {str(path)!r} was started with Python objects: "
             "continue with the same call of geartrain.search and resume=True"
         )
     if "task" not in given:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from geartrain.tuning.search.candidate import Candidate, Curve
 from geartrain.tuning.search.trainings import Trainings
 
-Entries = Mapping[Candidate, float]
+RaceEntries = Mapping[Candidate, float]
 """Candidates with the expected seconds of a step, which turn a deadline into steps until a step has been measured."""
 
 _DEADLINE_GROWTH = 1.75
@@ -29,7 +29,7 @@ _SHORTFALL = 0.9
 """A candidate whose steps were so much faster than expected that it used less of its time gets the rest at once."""
 
 
-def race(trainings: Trainings, entries: Entries, deadline: float, limit: float, margin: float = 1.0) -> None:
+def race(trainings: Trainings, entries: RaceEntries, deadline: float, limit: float, margin: float = 1.0) -> None:
     """Train all entries until `deadline`, drop all but the best, and continue these until a later one, and so on.
 
     An entry that has trained before keeps its curve, and costs nothing as far as that reaches.
@@ -63,7 +63,7 @@ def race(trainings: Trainings, entries: Entries, deadline: float, limit: float, 
 def climb(
     trainings: Trainings,
     leader: Candidate,
-    neighbors: Callable[[Candidate], Entries],
+    neighbors: Callable[[Candidate], RaceEntries],
     limit: float,
     *,
     margin: float = 1.0,
@@ -90,7 +90,7 @@ def climb(
         leader = winner
 
 
-def affordable(trainings: Trainings, entries: Entries, horizon: float, share: float) -> Entries:
+def affordable(trainings: Trainings, entries: RaceEntries, horizon: float, share: float) -> RaceEntries:
     """Return the first entries that fit into this share of the budget, if the winner needs `horizon` seconds."""
     remaining = trainings.budget.remaining(share)
     kept = {}
@@ -111,7 +111,8 @@ def best_of(trainings: Trainings, candidates: Iterable[Candidate]) -> Candidate:
 def rank(trainings: Trainings, candidate: Candidate, deadline: float = math.inf) -> tuple[int, float]:
     """Return a key that sorts by the time to the target, and then by the quality at `deadline`.
 
-    Failures come last, and of these the lowest learning rate first, from where a search for the rate can go on.
+    Failures come last, and of these the lowest learning rate first, from where a search for the learning rate can
+    continue.
     """
     curve = trainings.curves[candidate]
     if curve.error:
@@ -121,7 +122,7 @@ def rank(trainings: Trainings, candidate: Candidate, deadline: float = math.inf)
     return 1, -trainings.quality.sign * curve.best_value(trainings.quality, deadline)
 
 
-def _train_until(trainings: Trainings, entries: Entries, deadline: float) -> None:
+def _train_until(trainings: Trainings, entries: RaceEntries, deadline: float) -> None:
     def steps_until_deadline(candidate: Candidate) -> float:
         measured = trainings.curves.get(candidate, Curve()).step_time
         return deadline / (measured or entries[candidate])

@@ -37,7 +37,7 @@ _STEPS_MARGIN = 1.2
 
 @dataclass(repr=False, kw_only=True)
 class SearchResult(Result):
-    """The winner of a search, its rivals, and the race.
+    """The winner of a search, its baselines, and the race.
 
     Attributes:
         comparison: The finalists, tuned `ddp`, the best exact layout and one worker, on other seeds than the race.
@@ -69,7 +69,7 @@ class SearchResult(Result):
 
     @property
     def entries(self) -> list[Entry]:
-        """The runs of all seeds for each finalist and rival, the fastest first."""
+        """The runs of all seeds for each finalist and baseline, the fastest first."""
         return sorted(self.comparison.best_entries, key=lambda entry: (_time(entry), entry.least_time_to_target))
 
     @property
@@ -129,10 +129,10 @@ class SearchResult(Result):
         document.update(self.train_options())
         if self.out is not None:
             document["out"] = (self.out / TRAINED_DIR).as_posix()
-        if lines := self._flags_by_host():
+        if lines := self._flags_by_node():
             document.add(tomlkit.nl())
             lighthouse = Option("lighthouse", "ADDRESS").as_flag()
-            document.add(tomlkit.comment(f"To go on when a host dies, add `{lighthouse}` and that host's share:"))
+            document.add(tomlkit.comment(f"For fault tolerance, add `{lighthouse}` and each node's share:"))
             for line in lines:
                 document.add(tomlkit.comment(line))
         return tomlkit.dumps(document)
@@ -142,8 +142,8 @@ class SearchResult(Result):
         job = next(job for job in grid.jobs if not job.is_baseline and job.setup == entry.runs[0].setup)
         return prepare(job.run, job.options, grid.preflight, grid.engines, grid.preflight.traced, None)
 
-    def _flags_by_host(self) -> list[str]:
-        """Return a line for each kind of host, with its part of the winner. Empty unless several can form a quorum."""
+    def _flags_by_node(self) -> list[str]:
+        """Return a line for each kind of node, with its part of the winner. Empty unless several can form a quorum."""
         if self.winner is None:
             return []
         prepared = self._prepare(self.winner)
@@ -157,17 +157,17 @@ class SearchResult(Result):
         except ConfigurationError:
             return []
         sizes = split_global_batch(self.winner.batch, nodes, placement.speeds)
-        hosts_by_flags = defaultdict(list)
+        nodes_by_flags = defaultdict(list)
         for node in dict.fromkeys(nodes):
             ranks = [rank for rank, other in enumerate(nodes) if other == node]
             share = [Option("workers", len(ranks)), Option("batch", sum(sizes[rank] for rank in ranks))]
             if placement.cluster.batch_split == "speed":
                 share.append(Option("batch_split", "equal"))
             flags = " ".join(option.as_flag() for option in share)
-            hosts_by_flags[flags].append(placement.node_name(ranks[0]))
-        if len(hosts_by_flags) == 1:
-            return [f"  on each: {flags}" for flags in hosts_by_flags]
-        return [f"  on {', '.join(hosts)}: {flags}" for flags, hosts in hosts_by_flags.items()]
+            nodes_by_flags[flags].append(placement.node_name(ranks[0]))
+        if len(nodes_by_flags) == 1:
+            return [f"  on each: {flags}" for flags in nodes_by_flags]
+        return [f"  on {', '.join(nodes)}: {flags}" for flags, nodes in nodes_by_flags.items()]
 
     # --- text ---------------------------------------------------------------------------------------------------------
 
@@ -314,7 +314,7 @@ class SearchResult(Result):
     # --- data and figures ---------------------------------------------------------------------------------------------
 
     def records(self) -> list[dict[str, Any]]:
-        """Return one dict for each finalist and rival, with its means and standard deviations over the seeds."""
+        """Return one dict for each finalist and baseline, with its means and standard deviations over the seeds."""
         rows = []
         for entry in self.entries:
             setting = {name: getattr(entry, name) for name in ("strategy", "workers", "batch", "lr_scale")}

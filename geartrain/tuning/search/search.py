@@ -72,7 +72,7 @@ _TARGET_WINDOW = 0.1
 """The default target is the worst quality in this last part of that training, so that other seeds reach it too."""
 
 _CHOSEN_TARGET_STEPS_FACTOR = 2
-"""That target takes nearly all steps, so another rate or another split of the batch may need a few more."""
+"""That target takes nearly all steps, so another learning rate or batch split may need a few more."""
 
 _CONFIRMATION_STEPS_FACTOR = 3
 """A finalist's step limit, in multiples of the steps that the race expects of the slowest learner among them."""
@@ -104,7 +104,7 @@ def search(
     timeout: str | None = None,
     progress: ProgressOption = None,
 ) -> SearchResult:
-    """Find the strategy, options, batch size and learning rate that reach a target soonest on a simulated cluster.
+    """Find the strategy, options, batch size and learning rate that reach a target fastest on a simulated cluster.
 
     It tunes exact training, shortlists the other strategies by their predicted step times, and races them with equal
     time, continuing the best. The finalists are compared on new seeds with tuned `ddp`, the best exact layout
@@ -122,7 +122,8 @@ def search(
         steps: The most steps that exact training may need. Default: `Task.schedule_steps()`, or else 500.
         seeds: The number of new seeds on which the finalists are compared, or a list of them.
         budget: The cost of the race, without that comparison: a number of trainings of tuned `ddp` to the target, or a
-            duration like "30 min". Both are approximate: one rate is tuned, and three candidates race, in any case.
+            duration like "30 min". Both are approximate: one learning rate is tuned, and three candidates race, in any
+            case.
         evaluate_every: Steps between evaluations. Default: about eight in a training.
         out: Folder for the state of the search, the finalists' runs, and `winner.toml` for `geartrain train --config`.
         resume: Continue the search in `out`. `budget` and `seeds` may change, and `steps` if a target is given.
@@ -341,7 +342,7 @@ def _choose_target(trainings: Trainings, exact: Candidate) -> None:
     trainings.train({exact: steps})
     curve = trainings.curves[exact]
     if curve.diverged or not curve.evaluations:
-        raise RunError(f"exact training, whose quality is the target if none is given, failed: {curve.error}")
+        raise RunError(f"no target was given, and the baseline run that would set it failed: {curve.error}")
     first_step = (1 - _TARGET_WINDOW) * curve.evaluations[-1].steps
     worst = min(quality.sign * point.value for point in curve.evaluations if point.steps >= first_step)
     unit = 10.0 ** (math.floor(math.log10(abs(worst) or 1.0)) - 2)

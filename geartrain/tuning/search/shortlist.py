@@ -36,18 +36,18 @@ _EFFECTS_THAT_MAY_SAVE_STEPS = ("asynchronous", "rescaled")
 
 
 def shortlist(
-    families: Sequence[Family], exact: ExactTraining, predict: StepPredictor, rival: TimeEstimate
+    families: Sequence[Family], exact: ExactTraining, predict: StepPredictor, baseline: TimeEstimate
 ) -> list[TimeEstimate]:
     """Return the entries of the race, the most promising first.
 
     Args:
-        rival: The fastest exact way to train, which may be one worker.
+        baseline: The fastest exact way to train, which may be one worker.
     """
     priorities: list[tuple[float, TimeEstimate]] = []
     for family in families:
-        variants = sorted(_variants_that_may_win(family, exact, predict, rival), key=lambda each: each.seconds)
+        variants = sorted(_variants_that_may_win(family, exact, predict, baseline), key=lambda each: each.seconds)
         priorities += [(variant.seconds * _VARIETY_FACTOR**place, variant) for place, variant in enumerate(variants)]
-    best = min([rival, *(estimate for _, estimate in priorities)], key=lambda estimate: estimate.seconds)
+    best = min([baseline, *(estimate for _, estimate in priorities)], key=lambda estimate: estimate.seconds)
     for family in families:
         if family.is_required and not predict.can_predict(family.start):
             priorities += [(best.seconds, estimate) for estimate in _unpredicted_entries(family, exact, best)]
@@ -56,7 +56,7 @@ def shortlist(
 
 
 def _variants_that_may_win(
-    family: Family, exact: ExactTraining, predict: StepPredictor, rival: TimeEstimate
+    family: Family, exact: ExactTraining, predict: StepPredictor, baseline: TimeEstimate
 ) -> list[TimeEstimate]:
     """Return the inexact variants that are faster than all milder ones, with the steps that are expected of them."""
     optimistic = {}
@@ -66,13 +66,13 @@ def _variants_that_may_win(
             optimistic[positions] = found
     estimates = []
     for positions, found in optimistic.items():
-        rival_times = []
+        baseline_times = []
         if found.candidate.strategy.effect not in _EFFECTS_THAT_MAY_SAVE_STEPS:
-            rival_times.append(rival.seconds)
+            baseline_times.append(baseline.seconds)
         for other, estimate in optimistic.items():
             if other != positions and all(map(operator.le, other, positions)):
-                rival_times.append(estimate.seconds)
-        if MIN_GAIN * found.seconds < min(rival_times, default=math.inf):
+                baseline_times.append(estimate.seconds)
+        if MIN_GAIN * found.seconds < min(baseline_times, default=math.inf):
             estimates.append(replace(found, steps=found.steps * _step_factor(family, positions)))
     return estimates
 

@@ -110,7 +110,7 @@ def test_resume_reuses_finished_runs(tmp_path):
     second = gt.compare(**setup, out=tmp_path, resume=True)
     assert second.results[0].from_cache and second.results[0].replace(from_cache=False) == first.results[0]
     assert "<h2>Run details</h2>" in second.report(tmp_path / "page.html", overwrite=True).read_text()
-    with pytest.raises(ConfigurationError, match="has another configuration"):
+    with pytest.raises(ConfigurationError, match="has different options"):
         gt.compare(**{**setup, "workers": 3}, out=tmp_path, resume=True)
 
 

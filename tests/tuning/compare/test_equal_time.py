@@ -1,4 +1,4 @@
-"""Rivals get equal time, batch sizes are tuned, and no verdict rests on a run that was cut short."""
+"""All strategies get equal time, batch sizes are tuned, and no verdict rests on a run that was cut short."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -51,7 +51,7 @@ def race(needs, *, interrupt_at=None, **values):
     return run_grid(grid(engine=engine_that_needs(needs, interrupt_at), **defaults | values), RecordingProgress())
 
 
-def test_cheap_steps_go_on_and_win():
+def test_cheap_steps_continue_and_win():
     (verdict,) = race({EXACT: 10, CHEAP: 20}, seeds=(0, 1)).verdicts
     assert (verdict.winner, verdict.beats_one_worker, verdict.speedup) == (str(CHEAP), True, pytest.approx(2))
 
@@ -90,7 +90,7 @@ def test_run_that_a_bound_cuts_short_leaves_the_verdict_open(needs, schedule_ste
     assert reason.stop.cause is cause
 
 
-def test_run_that_was_cut_short_after_one_workers_time_cannot_make_workers_pay():
+def test_run_that_was_cut_short_after_one_workers_time_cannot_make_workers_faster():
     (verdict,) = race({EXACT: 10}, schedule_steps=50).verdicts
     assert (verdict.outcome, verdict.beats_one_worker, verdict.speedup) == ("not checked", False, None)
 
@@ -114,7 +114,7 @@ def test_one_worker_is_trained_if_no_exact_strategy_reaches_the_target(
     assert "extrapolated" not in repr(comparison) and gt.write_report(tmp_path)
 
 
-def test_rates_that_have_lost_stop_early():
+def test_learning_rates_that_have_lost_stop_early():
     def steps(trainer):
         return 4 if trainer.task.lr_scale == 1 else 90
 
@@ -222,7 +222,7 @@ def test_one_worker_is_trained_if_the_model_has_batch_norm():
     assert alone.timing.time_to_target is not None
 
 
-def test_explicit_runs_keep_their_own_batch_and_rate():
+def test_explicit_runs_keep_their_own_batch_and_learning_rate():
     common = {"task": make_task(), "cluster": "ethernet-1g"}
     runs = [gt.Run(strategy="single", workers=1, batch=8, **common), gt.Run(workers=2, batch=16, **common)]
     options = RunOptions(steps=40, target_loss=0.7, progress=False)

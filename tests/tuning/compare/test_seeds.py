@@ -45,7 +45,7 @@ def search(tmp_path_factory):
     return compare(**SEARCH, out=tmp_path_factory.mktemp("search"))
 
 
-def test_search_reports_the_statistics_of_separate_runs_at_the_best_rate(search):
+def test_search_reports_the_statistics_of_separate_runs_at_the_best_learning_rate(search):
     losses = [compare(lr=0.1, seeds=[seed]).results[0].final_loss for seed in (1, 2)]
     selected = [row for row in search.records() if row["selected"]]
     assert [(row["lr_scale"], row["seed"]) for row in selected] == [(10, 1), (10, 2)]

@@ -11,7 +11,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.strategies import parse
 from geartrain.tuning.search.budget import Budget
 from geartrain.tuning.search.candidate import Candidate, Curve, Evaluation, Quality
-from geartrain.tuning.search.exact import other_rates
+from geartrain.tuning.search.exact import other_learning_rates
 from geartrain.tuning.search.race import best_of, climb, race
 
 DDP = parse("ddp")
@@ -84,13 +84,13 @@ def test_a_candidate_whose_steps_are_faster_than_expected_gets_its_whole_time():
 
 
 @pytest.mark.parametrize("best_scale", [1 / 16, 1, 8])
-def test_climbing_finds_the_best_rate_also_from_one_that_diverges(best_scale):
+def test_climbing_finds_the_best_learning_rate_also_from_one_that_diverges(best_scale):
     def steps_needed(each):
         return None if each.lr_scale > 2 * best_scale else 100 * (1 + abs(math.log2(each.lr_scale / best_scale)))
 
     trainings = MadeUpTrainings(steps_needed)
     trainings.train({candidate(): 1000})
-    found = climb(trainings, candidate(), lambda leader: other_rates(leader, (2, 0.5), 1.0), 1000)
+    found = climb(trainings, candidate(), lambda leader: other_learning_rates(leader, (2, 0.5), 1.0), 1000)
     assert found.lr_scale == best_scale
 
 

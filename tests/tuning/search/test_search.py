@@ -180,7 +180,7 @@ def test_a_continued_candidate_learns_like_one_that_was_never_stopped(found, fol
 
 
 @pytest.mark.extended
-def test_finalists_meet_tuned_rivals_on_a_new_seed(found, folder):
+def test_finalists_meet_tuned_baselines_on_a_new_seed(found, folder):
     rows = {row["strategy"].partition(":")[0]: row for row in found.records()}
     assert set(rows) == {"mine", "ddp", "single"}
     assert {run.setup.seed for run in found.comparison.results} == {1}
@@ -201,7 +201,7 @@ def test_the_config_trains_the_winner_to_the_target(found):
 
 
 @pytest.mark.extended
-def test_the_config_gives_each_host_its_share_of_the_batch(found):
+def test_the_config_gives_each_node_its_share_of_the_batch(found):
     assert found.config().split()[-4:] == ["--workers", "1", "--batch", str(found.winner.batch // 2)]
 
 
