@@ -112,7 +112,6 @@ def attach(
 
     @contextmanager
     def block(ctx: Context, prepared: Strategy) -> Iterator[Optimizer]:
-        ctx.control_plane.record_strategy_period(strategy.steps_per_period)
         replicas = sharded_replica_context(strategy, model, ctx)
         ctx = replicas or ctx
 

@@ -17,7 +17,7 @@ COMMANDS = get_command(app).commands
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 WHOLE_COMMAND = re.compile(rf"geartrain (?:{'|'.join(COMMANDS)})\b[^`\n]*")
 
-COMMAND_LINE = ("cli/", "papers/cli.py", "planning/cli/", "user_scripts/cli/")
+COMMAND_LINE = ("cli/", "papers/cli.py", "planning/cli/")
 WRITERS_OF_COMMAND_LINES = ("planning/emit/", "planning/export.py")
 """Files that write launch scripts and commands for the user to run, some of them for other programs."""
 
@@ -146,7 +146,7 @@ def test_only_the_command_line_prints(trees):
         return [call.lineno for call in calls(tree, {"print"}) if isinstance(call.func, ast.Name)]
 
     # `script_log` passes on the output of the user's script.
-    assert violations(trees, prints, (*COMMAND_LINE, "user_scripts/script_log.py")) == {}
+    assert violations(trees, prints, COMMAND_LINE) == {}
 
 
 @pytest.mark.parametrize(

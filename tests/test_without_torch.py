@@ -89,9 +89,8 @@ MISTAKES = [
     "train --task digits --epochs -1 --out run",
     "compare --task digits --target-loss nan",
     "predict --workload gpt2 --strategies fedavg:period=often",
-    "simulate --steps 0 train.py",
-    "simulate --gpu h10 train.py",
-    "check --cluster dgx-h10 train.py",
+    "check --task digits --steps 0",
+    "check --cluster dgx-h10 --task digits",
 ]
 ANSWERS = [
     README_PLAN,

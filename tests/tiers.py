@@ -20,7 +20,6 @@ SOAK_TIMEOUT = 900
 """Seconds after which a test of `make soak` counts as hung, unless it sets its own limit."""
 
 _NEEDS_LINUX = re.compile("emulation needs Linux|No module named 'pyroute2'")
-_NEEDS_SANDBOX = re.compile("no sandbox works here, so")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -76,11 +75,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     report = yield
-    if report.failed and not os.environ.get("CI"):
-        refusal = _NEEDS_SANDBOX.search(report.longreprtext + report.capstderr)
-        if refusal:
-            report.outcome = "skipped"
-            report.longrepr = (report.location[0], 0, "no sandbox works on this machine")
     return _fail_if_dependency_is_missing(report)
 
 

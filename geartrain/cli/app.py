@@ -72,7 +72,6 @@ def make_app(words: Collection[str]) -> typer.Typer:
             rich_help_panel=spec.heading,
             short_help=spec.summary,
             epilog=spec.epilog,
-            context_settings={"allow_interspersed_args": not spec.takes_script},
         )
         register(spec.function)
     return app

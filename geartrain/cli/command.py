@@ -50,8 +50,6 @@ class CommandSpec:
         summary: Its line there.
         position: Its place in that list, in ascending order. Each heading has a decade.
         epilog: The examples at the end of its own help.
-        takes_script: Whether everything after the first argument is for a script, even if it looks like our flags.
-        trusts_all_files: Whether any file may be loaded as code, not only those that the command line names.
         command_class: Parses the arguments and calls `function`.
     """
 
@@ -60,8 +58,6 @@ class CommandSpec:
     summary: str
     position: int
     epilog: str
-    takes_script: bool = False
-    trusts_all_files: bool = False
     command_class: type[Command] = Command
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import errno
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import typer
@@ -25,8 +24,6 @@ T = TypeVar("T")
 PREEMPTED_EXIT_CODE = 75
 """EX_TEMPFAIL of sysexits.h: the same command should be tried again later."""
 
-_SCRIPT_ARGS_PARAM = "args"
-"""Name of the CLI parameter that holds the arguments for a user's script, where empty strings are allowed."""
 
 _ADVICE_BY_FOREIGN_FLAG = {
     **dict.fromkeys(
@@ -115,7 +112,7 @@ def _reword_usage_errors() -> Iterator[None]:
 
 
 def check_command_line_args(command: Any, name: str | None, parent: Any, args: list[str]) -> None:
-    """Raise `ConfigurationError` if an argument of the command is empty, and warn of options after a script's name.
+    """Raise `ConfigurationError` if an argument of the command is empty.
 
     Python treats an empty path as the current directory, so `--out "$DIR"` would write there if DIR is unset.
 
@@ -131,32 +128,18 @@ def check_command_line_args(command: Any, name: str | None, parent: Any, args: l
         return
     for parameter, value in parsed.items():
         values = value if isinstance(value, list | tuple) else [value]
-        if parameter != _SCRIPT_ARGS_PARAM and any(isinstance(item, str) and not item.strip() for item in values):
+        if any(isinstance(item, str) and not item.strip() for item in values):
             raise ConfigurationError(
                 f"{_cli_parameter_name(command, parameter)} is empty: is a shell variable not set?"
             )
-    _reject_workers_with_ranks(args, parsed.get(_SCRIPT_ARGS_PARAM))
-    _warn_of_misplaced_options(command, parsed.get("script"), parsed.get(_SCRIPT_ARGS_PARAM))
+    _reject_workers_with_ranks(args)
 
 
-def _reject_workers_with_ranks(args: list[str], script_args: object) -> None:
+def _reject_workers_with_ranks(args: list[str]) -> None:
     """Raise if both spellings are given. The parser would silently take the last."""
-    if isinstance(script_args, list | tuple):
-        args = args[: len(args) - len(script_args)]
     flags = {arg.partition("=")[0] for arg in args}
     if "--workers" in flags and "--ranks" in flags:
         raise ConfigurationError("--ranks is another name for --workers; give only one of them")
-
-
-def _warn_of_misplaced_options(command: Any, script: object, script_args: object) -> None:
-    """Warn if a script is given one of the command's options, and its source does not mention that name."""
-    if not (isinstance(script, str) and isinstance(script_args, list | tuple)):
-        return
-    flags = {flag for param in command.params for flag in param.opts if flag.startswith("--")}
-    with suppress(OSError, ValueError):
-        for flag in (arg.partition("=")[0] for arg in script_args):
-            if flag in flags and flag.encode() not in Path(script).read_bytes():
-                print_notes(f"warning: {flag} is passed to {script}; options of geartrain go before the script")
 
 
 def _cli_parameter_name(command: Any, name: str) -> str:

@@ -11,7 +11,7 @@ from geartrain.common.terminal_text import format_two_column_entry, wrap_text
 
 _UNGROUPED = "Other options"
 _OPTION_GROUPS = {
-    "Arguments": "module",
+    "Arguments": "",
     "Model and strategy": "config task workload strategy strategies framework layer-groups vary runs",
     "Settings": "lora qlora lora-rank seq-len image-size dtype optimizer micro-batch gradient-checkpointing fused-loss",
     "Hardware": "gpu cluster workers engine device compile price",
@@ -21,8 +21,8 @@ _OPTION_GROUPS = {
     ),
     "Goals": "target-loss target-metric max-time budget min-efficiency",
     "Evaluation": "evaluate evaluate-every keep-best charge-evaluation",
-    "Timing": "compute simulate measured-step-time real-clock repeatable shapes-only share-ranks fake-cuda",
-    "Resuming and failures": ("checkpoint-every keep-checkpoints background-checkpoints resume trust timeout"),
+    "Timing": "compute simulate measured-step-time",
+    "Resuming and failures": "checkpoint-every keep-checkpoints background-checkpoints resume trust timeout",
     "Output": "out to log-to log-every emit plot keep-models profile trace overwrite details json verbose",
     _UNGROUPED: "",
 }

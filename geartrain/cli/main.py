@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from types import FrameType
 
 __all__ = ["main"]
@@ -101,13 +101,11 @@ def _run_command(args: list[str]) -> None:
 
     # Shell completion passes the words in the environment.
     app = make_app(COMMANDS if "_GEARTRAIN_COMPLETE" in os.environ else args)
-    command = COMMANDS.get(args[0]) if args else None
-    trusts_all_files = command is not None and command.trusts_all_files
     try:
         try:
             with (
                 format_own_warnings_plainly(),
-                nullcontext() if trusts_all_files else trust_command_line_scripts(args, print_notes),
+                trust_command_line_scripts(args, print_notes),
             ):
                 app(args, prog_name="geartrain")
         finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import mmap
 import os
 import signal
 import sys
@@ -14,9 +13,6 @@ IS_POSIX = hasattr(os, "fork") and hasattr(signal, "SIGHUP")
 """Whether this system has fork, process groups and signals, as Linux and macOS do."""
 IS_LINUX = IS_POSIX and sys.platform == "linux" and os.path.isdir("/proc/self")
 """Whether Linux's own system calls and `/proc` are available."""
-
-MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
-"""The `mmap` flag that reserves address space without committing memory."""
 
 
 def has_netlink() -> bool:

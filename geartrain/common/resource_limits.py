@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
@@ -68,19 +67,6 @@ def check_can_start_ranks(count: int, *, simulated: bool) -> None:
             f"{label} need {threads:,} threads, and this machine allows {max_threads:,}.\n  {advice}"
         )
     check_memory(count * (_BYTES_PER_THREAD if simulated else _BYTES_PER_PROCESS), label, advice)
-
-
-def reserve_file_descriptors(count: int) -> None:
-    """Raise the soft limit on open files, which is only 256 on macOS, so that `count` more fit if possible."""
-    import resource
-
-    import psutil
-
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = psutil.Process().num_fds() + count
-    if 0 <= soft < needed:
-        with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (needed if hard < 0 else min(needed, hard), hard))
 
 
 def available_cores() -> int:

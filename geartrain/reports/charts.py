@@ -15,7 +15,6 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Literal
 
 from geartrain.common.table_format import format_table_time
-from geartrain.common.units import format_memory
 
 if TYPE_CHECKING:
     import altair as alt
@@ -289,26 +288,8 @@ def _winner_change_layer(ranges: Sequence[tuple[float, float]], x: Mapping[str, 
     return _single_mark_chart(rows, {"type": "rect"}, x=x, x2={"field": "x2"}, fill=fill)
 
 
-def stacked_area_chart(
-    areas: Mapping[str, Iterable[float]], x_title: str, y_axis: ChartAxis, limit: float, limit_label: str
-) -> alt.LayerChart:
-    """Return up to eight areas of evenly spaced values, stacked on the gray first one, and a dashed line at `limit`."""
-    rows = []
-    for order, (name, values) in enumerate(areas.items()):
-        rows += [{"name": name, "order": order, "x": index, "y": value} for index, value in enumerate(values)]
-    x = {"field": "x", "type": "quantitative", "scale": {"nice": False}, "axis": {"title": x_title, "values": []}}
-    y = _axis_encoding("y", y_axis, [limit, *map(sum, zip(*areas.values(), strict=True))])
-    colors = dict(zip(areas, (GRAY_PALETTE_INDEX, 0, 1, 2, 3, 4, 5, 7), strict=False))
-    color = _categorical_encoding("name", colors, PALETTE) | {"legend": _series_legend(list(areas))}
-    stack = _single_mark_chart(rows, {"type": "area", "opacity": 0.75}, x=x, y=y, color=color, order={"field": "order"})
-    return _overlay_layers([stack, *_target_layers(limit, limit_label, y)], height=220)
-
-
-def stacked_time_chart(
-    bars: Sequence[StackedTimeBar], colors: Mapping[str, str] = PHASE_COLORS, quantity: str = "time"
-) -> alt.LayerChart:
-    """Return horizontal stacked bars of "time" or "memory". `colors` maps segment names to colors, in order."""
-    describe = format_memory if quantity == "memory" else format_table_time
+def stacked_time_chart(bars: Sequence[StackedTimeBar], colors: Mapping[str, str] = PHASE_COLORS) -> alt.LayerChart:
+    """Return horizontal stacked bars of times. `colors` maps segment names to colors, in order."""
     segments = []
     labels = []
     estimates = []
@@ -318,10 +299,11 @@ def stacked_time_chart(
         limit = _MAX_LABEL_LENGTH - len(bar.label_suffix)
         name = bar.name if len(bar.name) <= limit else bar.name[: limit - 1] + "…"
         label = (BEST_RUN_LABEL_PREFIX if bar.is_best else "") + name + bar.label_suffix
-        labels.append({"row": row, "label": label, "total": bar.note or describe(total)})
+        labels.append({"row": row, "label": label, "total": bar.note or format_table_time(total)})
         for phase, seconds, end in zip(colors, bar.segments, accumulate(bar.segments), strict=True):
             if seconds > 0:
-                tooltip = f"{full_name}\n{phase}: {describe(seconds)} ({seconds / total:.1%} of {describe(total)})"
+                share = f"{seconds / total:.1%} of {format_table_time(total)}"
+                tooltip = f"{full_name}\n{phase}: {format_table_time(seconds)} ({share})"
                 segments.append({"row": row, "phase": phase, "x": end - seconds, "x2": end, "tooltip": tooltip})
         if bar.analytical_seconds is not None:
             tooltip = f"{full_name}\nanalytical model: {format_table_time(bar.analytical_seconds)}"
@@ -330,7 +312,7 @@ def stacked_time_chart(
             )
 
     totals = [max(sum(bar.segments), bar.analytical_seconds or 0.0) for bar in bars]
-    x = _axis_encoding("x", ChartAxis(title=quantity, quantity=quantity), totals)
+    x = _axis_encoding("x", ChartAxis(title="time", quantity="time"), totals)
     y = {"field": "row", "type": "ordinal", "axis": None}
     color = _color_encoding("phase", colors) | {"legend": {"direction": "horizontal"} if len(colors) > 1 else None}
     layers = [

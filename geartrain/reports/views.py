@@ -56,5 +56,4 @@ class FigureView:
     chart: alt.LayerChart | None = None
     timeline: TimelineView | None = None
     table: TableView | None = None
-    notes: Sequence[str] = ()
     width: Literal["single", "double", "wide"] = "single"

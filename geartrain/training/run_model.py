@@ -107,7 +107,7 @@ class RunModel:
         if not self.last_worker_evaluates:
             control_plane = self._ctx.control_plane
             if self._names and control_plane.has_virtual_clock and not control_plane.shares_memory:
-                self._worker.pause()  # the processes of a simulated script wait for each other, as real ones do
+                self._worker.pause()  # these simulated workers wait for each other, as real ones do
             if compares_replicas and self._can_compare:
                 self._compare_real_replicas(steps)
             self.prepare_evaluation()

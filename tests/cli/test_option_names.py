@@ -19,7 +19,6 @@ CLI_ONLY = {
     "details",
     "json",
     "list",
-    "memory_snapshot",
     "model",
     "names",
     "out",
@@ -41,8 +40,6 @@ FUNCTIONS = {
     "plan": ["plan", "plan_many", "sweep_plans"],
     "predict": ["predict", "sweep"],
     "reproduce": ["reproduce", "recorded_verdicts"],
-    "run": ["run_script"],
-    "simulate": ["simulate"],
     "train": ["train", "train_many"],
 }
 """The functions that each command calls, one in each of its modes."""
@@ -74,14 +71,10 @@ def test_training_functions_document_their_arguments_and_refuse_others(name):
         function("digits", step=1)
 
 
-def test_run_uses_the_names_of_compare_and_simulate():
-    assert option_names("run") - option_names("compare") - option_names("simulate") == set()
-
-
 def test_every_public_function_with_workers_accepts_ranks():
     functions = [getattr(gt, name) for name in gt.__all__ if name.islower()]
     with_workers = [item for item in (*functions, gt.Run) if "workers" in inspect.signature(item).parameters]
-    assert gt.simulate in with_workers
+    assert gt.train in with_workers
     for function in with_workers:
         with pytest.raises(ConfigurationError, match="another name"):
             function(workers=2, ranks=2)

@@ -54,7 +54,6 @@ def out(finished, tmp_path, monkeypatch):
         "calibrate --out out/plan.toml",
         f"{COMPARE} --plot out/loss.png",
         "report out --to csv:out",
-        *(f"{name} --trace out/index.html out/plan.toml" for name in ("run", "simulate", "run --cluster local")),
         "calibrate --profile out/reproduction.json",
     ],
 )

@@ -39,7 +39,7 @@ FIRST_LINES = {
     "list tasks": r"\d+ tasks",
     "list workloads": r"\d+ workloads",
     "predict --workload unknown": "UnknownNameError",
-    **{f"{name} {'missing-' * 6}": r"\w+Error" for name in ("simulate", "run", "report", "report --to csv:a")},
+    **{f"{name} {'missing-' * 6}": r"\w+Error" for name in ("report", "report --to csv:a")},
 }
 
 
@@ -63,16 +63,14 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
     monkeypatch.setenv("TTY_COMPATIBLE", "1")
     monkeypatch.setenv("COLUMNS", "200")
     details = ["--details" for param in COMMANDS[name].params if param.name == "details"]
-    if command.startswith("check --task"):  # only the check of a script has details
-        details = []
     assert re.match(FIRST_LINES[command], run_within_80_columns(capsys, name, *details, *args))
 
 
 @pytest.mark.parametrize(
     ("command", "advice"),
     [
-        ("simulate --nproc_per_node 2 train.py", "--workers N"),
-        ("simulate --rank 2 train.py", "Possible options: --ranks"),
+        ("train --nproc_per_node 2", "--workers N"),
+        ("train --rank 2", "Possible options: --ranks"),
         ("compare --task mine.py", "mine.py:NAME"),
         ("compare --task digits --seeds 0", "--seeds 0,"),
         ("compare --task digits --strategies DILOCO", "did you mean 'diloco'"),
@@ -84,13 +82,6 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
 def test_common_mistakes_get_short_advice(command, advice, capsys):
     text = run_within_80_columns(capsys, *command.split())
     assert advice in " ".join(text.split()) and len(text.splitlines()) <= 6
-
-
-@pytest.mark.parametrize(("source", "warns"), [("pass", True), ("'--gpu'", False)])
-def test_option_after_the_script_is_pointed_out(source, warns, capsys, workdir):
-    (workdir / "train.py").write_text(source)
-    text = run_within_80_columns(capsys, "simulate", "--cluster", "unknown", "train.py", "--gpu", "h100")
-    assert ("--gpu is passed to train.py" in text) == warns
 
 
 @pytest.mark.extended

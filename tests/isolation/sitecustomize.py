@@ -7,7 +7,7 @@ import os
 import sys
 
 DATA_FOLDERS = ("/usr/share/datasets/", "/usr/share/doc/", "/usr/share/dict/", "/usr/local/share/")
-"""Where system packages put data. The folders themselves may be opened, as the sandbox does with mount points."""
+"""Where system packages put data. The folders themselves may be opened, as Landlock rules need."""
 
 _FILE_EVENTS = frozenset({"open", "os.listdir", "os.scandir"})
 _ADDRESS_EVENTS = frozenset({"socket.connect", "socket.sendto"})

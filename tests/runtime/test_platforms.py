@@ -38,23 +38,22 @@ def run_session(folder, features, **variables):
     done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True)
     assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
     outcomes = json.loads(done.stdout.splitlines()[-1])
-    assert ("[1] 8 simulated GPUs" in done.stdout) == (outcomes["simulate"] == "ok")
     return {feature: outcome for feature, outcome in outcomes.items() if outcome != "ok"}
 
 
 @pytest.mark.multi
 @pytest.mark.extended
 def test_everything_but_emulation_works_without_linux(tmp_path):
-    failures = run_session(tmp_path, "import simulate real train emulate attach", PRETEND_PLATFORM="macos")
+    failures = run_session(tmp_path, "import compare real train emulate attach", PRETEND_PLATFORM="macos")
     assert list(failures) == ["emulate"] and "needs Linux" in failures["emulate"], failures
 
 
 @pytest.mark.multi
 @pytest.mark.slow
 def test_windows_predicts_plans_and_attaches_and_otherwise_points_to_wsl(tmp_path):
-    features = "import predict plan compare simulate real train emulate attach"
+    features = "import predict plan compare real train emulate attach"
     failures = run_session(tmp_path, features, PRETEND_PLATFORM="windows")
-    assert list(failures) == ["simulate", "real", "train", "emulate"], failures
+    assert list(failures) == ["real", "train", "emulate"], failures
     assert all("WSL" in message for message in failures.values())
 
 
@@ -65,7 +64,7 @@ def test_simulations_ignore_the_host_gpu(tmp_path):
         pytest.skip("needs the CUDA build and a C compiler")
     library = str(tmp_path / "one_gpu.so")
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=ONE_GPU, text=True, check=True)
-    features = "host_gpu compare simulate parallel_compare"
+    features = "host_gpu compare parallel_compare"
     assert run_session(tmp_path, features, LD_PRELOAD=library, CUDA_VISIBLE_DEVICES="0") == {}
 
 

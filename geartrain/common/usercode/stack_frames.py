@@ -6,7 +6,6 @@ Errors in user code are reported with their source line; see `report_user_errors
 from __future__ import annotations
 
 import importlib.util
-import inspect
 import linecache
 import os
 import sys
@@ -24,19 +23,12 @@ SourceLocation = tuple[str, int, str]
 """A `(filename, line number, function name)` tuple."""
 
 _PACKAGE_DIR = str(Path(__file__).resolve().parents[2]) + os.sep
-_ENGINE_INTERNAL_PATHS = [
-    _PACKAGE_DIR + os.path.join(*part)
-    for part in (
-        ("engines", ""),
-        ("common", "torch_compat", ""),
-        ("training", "core", "context.py"),
-    )
-]
-_UNSHARED_LOCALS_REFCOUNT = 3
-"""Reference count of an `f_locals` dict that only its frame and the inspecting code hold."""
+_TRAINING_CODE_PATHS = tuple(
+    _PACKAGE_DIR + name + os.sep for name in ("comm", "integrations", "papers", "strategies", "tasks", "training")
+)
+_CONTEXT_FILE = _PACKAGE_DIR + os.path.join("training", "core", "context.py")
 _ENTRY_POINTS: dict[int, CodeType] = {}
 """The code at which a walk up the stack ends, by its `id`. Hashing code would read all of it, for every frame."""
-_USER_PACKAGE_DIRS: list[str] = []
 _TORCH_SPEC = importlib.util.find_spec("torch")  # locates it without importing it
 _TORCH_DIRS = (str(Path(_TORCH_SPEC.origin or "").resolve().parent) + os.sep,) if _TORCH_SPEC else ()
 _STDLIB_DIR = str(Path(sysconfig.get_path("stdlib")).resolve()) + os.sep
@@ -46,7 +38,6 @@ _SITE_PACKAGES_DIRS = tuple(
     for path in (sysconfig.get_path("purelib"), sysconfig.get_path("platlib"), *sys.path)
     if path.endswith(("site-packages", "dist-packages"))
 )
-_TRITON_RUNTIME_DIR = os.path.join(os.sep, "triton", "runtime", "")
 _LIBRARY_DIRS = (_PACKAGE_DIR, *_TORCH_DIRS, _STDLIB_DIR, *_SITE_PACKAGES_DIRS)
 
 
@@ -58,22 +49,7 @@ def _resolve_filename(filename: str) -> str:
 def is_user_file(filename: str) -> bool:
     """Return whether a file is user code rather than part of Python or an installed package."""
     name = _resolve_filename(filename)
-    if name.startswith(_LIBRARY_DIRS):
-        return name.startswith(tuple(_USER_PACKAGE_DIRS))
-    return not name.startswith("<") and _TRITON_RUNTIME_DIR not in name
-
-
-def register_engine_folder(folder: Path) -> None:
-    """Keep error messages from pointing into `folder`, whose code runs the user's as the engines do."""
-    _ENGINE_INTERNAL_PATHS.append(str(folder.resolve()) + os.sep)
-
-
-def register_user_package(module: str) -> None:
-    """Treat the installed package that contains `module` as user code, because it is the program being run."""
-    package = module.partition(".")[0]
-    spec = None if not package or package in sys.modules else importlib.util.find_spec(package)
-    if spec is not None:
-        _USER_PACKAGE_DIRS.extend(_resolve_filename(path) + os.sep for path in spec.submodule_search_locations or ())
+    return not name.startswith(("<", *_LIBRARY_DIRS))
 
 
 def is_geartrain_file(filename: str) -> bool:
@@ -93,61 +69,6 @@ def user_stack(frame: FrameType | None) -> Sequence[SourceLocation]:
         locations.append((code.co_filename, frame.f_lineno, code.co_name))
         frame = frame.f_back
     return _filter_user_locations(locations[::-1])
-
-
-@lru_cache(maxsize=4096)
-def _is_model_file(filename: str) -> bool:
-    name = _resolve_filename(filename)
-    if _TRITON_RUNTIME_DIR in name:
-        return False
-    return is_user_file(name) or (
-        name.startswith(_SITE_PACKAGES_DIRS) and not name.startswith((_PACKAGE_DIR, *_TORCH_DIRS))
-    )
-
-
-def innermost_model_location(frame: FrameType) -> SourceLocation:
-    """Return the innermost location in user code or in an installed package other than PyTorch and geartrain."""
-    while frame.f_back is not None and not _is_model_file(frame.f_code.co_filename):
-        frame = frame.f_back
-    return frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
-
-
-def model_stack(frame: FrameType) -> tuple[SourceLocation, ...]:
-    """Return all locations that `innermost_model_location` chooses from, innermost first. There is at least one."""
-    locations = []
-    current: FrameType | None = frame
-    while current is not None and id(code := current.f_code) not in _ENTRY_POINTS:
-        if _is_model_file(code.co_filename):
-            locations.append((code.co_filename, current.f_lineno, code.co_name))
-        current = current.f_back
-    return tuple(locations) or (innermost_model_location(frame),)
-
-
-def user_frames(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield the frames of user code on the stack, innermost first."""
-    while frame is not None and id(code := frame.f_code) not in _ENTRY_POINTS:
-        if is_user_file(code.co_filename):
-            yield frame
-        frame = frame.f_back
-
-
-def is_function_frame(frame: FrameType) -> bool:
-    """Return whether `frame` belongs to a function rather than a module, a class body or evaluated code."""
-    return bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
-
-
-def frame_variables(frame: FrameType) -> list[tuple[str, object]]:
-    """Return a frame's variables as `(name, value)` pairs, without extending the lifetime of the values."""
-    frame_locals = frame.f_locals
-    items = list(frame_locals.items())
-    # Up to Python 3.12, `f_locals` is a snapshot that the frame keeps alive. In later versions it is a view.
-    if (
-        is_function_frame(frame)
-        and isinstance(frame_locals, dict)
-        and sys.getrefcount(frame_locals) <= _UNSHARED_LOCALS_REFCOUNT
-    ):
-        frame_locals.clear()
-    return items
 
 
 def user_traceback(error: BaseException) -> Sequence[SourceLocation]:
@@ -197,7 +118,7 @@ def _innermost_geartrain_location(locations: Sequence[SourceLocation]) -> Sequen
     package_locations = [
         location
         for location, name in zip(locations, names, strict=True)
-        if name.startswith(_PACKAGE_DIR) and not name.startswith(tuple(_ENGINE_INTERNAL_PATHS))
+        if name.startswith(_TRAINING_CODE_PATHS) and name != _CONTEXT_FILE
     ]
     return package_locations[-1:] or locations[-1:]
 

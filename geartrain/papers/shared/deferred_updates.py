@@ -27,7 +27,6 @@ from geartrain.training.core.buckets import (
 )
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TaskLoop, TrainingLoop
-from geartrain.training.core.partial_update import partial_update
 from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.task.parameter_watch import strategy_writes
 
@@ -193,7 +192,7 @@ class DeferredUpdateReducer(ABC):
         for group, options in zip(groups, self._hyperparameters, strict=True):
             group.update(options)
         parameters = [parameter for parameter, _ in gradients]
-        with strategy_writes(parameters), partial_update(parameters):
+        with strategy_writes(parameters):
             step_in_place(self._optimizer)
         for group, options in zip(groups, current_options, strict=True):
             group.update(options)

@@ -8,7 +8,6 @@ what the first step of an optimizer loads is another 1.5 s, which the server has
 from __future__ import annotations
 
 import io
-import logging
 import multiprocessing
 import os
 import shutil
@@ -59,8 +58,6 @@ from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.launch.watchdog.watchdog import Watchdog
 from geartrain.training.requests import PREEMPTED
 from geartrain.training.trace.rank_log import RunRecord
-
-logger = logging.getLogger(__name__)
 
 PRELOADED_MODULES = [
     "torch",

@@ -54,7 +54,6 @@ class RankLogRecorder:
         failed_at: When a wait for communication last failed; negative if none has.
         engine_hooks: The engine's callbacks, if any.
         device_times: CUDA event timer, if the rank uses a GPU.
-        on_operation: Called with the index in `log.ops` of each operation that a process group is about to start.
         before_snapshot: Callbacks that poll in-flight operations before a snapshot.
         on_abort: Callbacks that fail the operations in which the rank's threads are blocked.
         waits: Current wait of each blocked task. The main thread is "".
@@ -70,7 +69,6 @@ class RankLogRecorder:
         self.failed_at = -1.0
         self.engine_hooks: EngineHooks | None = None
         self.device_times: DeviceTimestamps | None = None
-        self.on_operation: Callable[[int], None] | None = None
         self.before_snapshot: list[Callable[[], None]] = []
         self.on_abort: list[Callable[[], None]] = []
         self.waits: dict[str, BlockedInterval] = {}

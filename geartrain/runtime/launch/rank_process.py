@@ -10,7 +10,6 @@ Signals reach a thread of their own: Python runs a handler only in the main thre
 
 from __future__ import annotations
 
-import atexit
 import logging
 import mmap
 import multiprocessing
@@ -281,11 +280,6 @@ def create_steps_file(folder: str, num_ranks: int) -> None:
 def read_current_steps(folder: str) -> list[int]:
     """Return each rank's current training step, or `BEFORE_FIRST_STEP` or `NOT_STARTED`."""
     return [step for (step,) in _STEP_NUMBER_STRUCT.iter_unpack(Path(folder, "steps").read_bytes())]
-
-
-def run_exit_functions() -> None:
-    """Run the `atexit` handlers, since a rank exits without normal interpreter shutdown."""
-    atexit._run_exitfuncs()
 
 
 def call_on_signals(signums: Collection[int], handle: Callable[[int], None]) -> None:

@@ -184,8 +184,6 @@ class RecordingGroup(ForwardingGroup):
     def _log_operation(self, op: CommOp) -> None:
         self.recorder.spill_if_due()
         log = self.recorder.log
-        if self.recorder.on_operation is not None:
-            self.recorder.on_operation(len(log.ops))
         log.ops.append(op)
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:

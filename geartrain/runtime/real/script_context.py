@@ -25,7 +25,6 @@ from geartrain.runtime.launch.host_discovery import configure_network_interfaces
 from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.runtime.launch.loopback import default_to_loopback
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-from geartrain.runtime.launch.rank_process import RankProcess
 from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor
 from geartrain.runtime.real.context import RankConfig, RealContext
 from geartrain.training.trace.rank_log import RankLog
@@ -38,20 +37,14 @@ _MAX_EXIT_WAIT_SECONDS = 5.0
 
 @dataclass
 class _ScriptState:
-    """Global state of a user script: its rank process, its `Context` and that context's default process group."""
+    """Global state of a user script: its `Context` and that context's default process group."""
 
-    process: RankProcess | None = None
     context: RealContext | None = None
     default_group: Any = None
     liveness: LivenessMonitor | None = None
 
 
 _script_state = _ScriptState()
-
-
-def set_rank_process(process: RankProcess) -> None:
-    """Register this process as a rank started by an engine."""
-    _script_state.process = process
 
 
 def set_script_context(ctx: RealContext) -> None:
@@ -88,24 +81,13 @@ def script_context() -> RealContext:
 
 
 def _create_context() -> RealContext:
-    process = _script_state.process
-    if process is None:
-        recorder = RankLogRecorder(RankLog(0, "worker"))
-        recorder.recording = False  # Without an engine, the log would grow and never be read.
-    else:
-        recorder = process.recorder
-    # Keep setup traffic out of the log.
-    recording = recorder.recording
-    recorder.recording = False
-    try:
-        _init_default_group()
-        config = _make_rank_config(process)
-        everyone = _new_process_group("everyone", range(config.world_size))
-        ctx = RealContext(config, recorder, dist.group.WORLD, everyone)
-    finally:
-        recorder.recording = recording
-    if process is None:  # otherwise the engine watches the ranks
-        _watch_heartbeats(ctx)
+    recorder = RankLogRecorder(RankLog(0, "worker"))
+    recorder.recording = False  # Without an engine, the log would grow and never be read.
+    _init_default_group()
+    config = _make_rank_config()
+    everyone = _new_process_group("everyone", range(config.world_size))
+    ctx = RealContext(config, recorder, dist.group.WORLD, everyone)
+    _watch_heartbeats(ctx)
     atexit.register(_on_exit, ctx)
     return ctx
 
@@ -136,7 +118,7 @@ def _init_default_group() -> None:
         return
     store, topology = rendezvous_processes(launch_env)
     configure_network_interfaces(topology)
-    if launch_env.rank == 0 and _script_state.process is None:
+    if launch_env.rank == 0:
         logger.info("%s", topology)
     device = topology.cuda_index_by_rank[launch_env.rank] if topology.all_on_cuda else None
     if device is not None:
@@ -147,7 +129,7 @@ def _init_default_group() -> None:
     )
 
 
-def _make_rank_config(process: RankProcess | None) -> RankConfig:
+def _make_rank_config() -> RankConfig:
     size = dist.get_world_size()
     hosts = _all_gather_host_ids()
     names = list(dict.fromkeys(hosts))
@@ -160,8 +142,8 @@ def _make_rank_config(process: RankProcess | None) -> RankConfig:
         seed=0,
         nodes=tuple(names.index(host) for host in hosts),
         make_group=_new_process_group,
-        exit_with_error=_exit_with_error if process is None else process.fail,
-        on_step=(lambda step: None) if process is None else process.on_step,
+        exit_with_error=_exit_with_error,
+        on_step=lambda step: None,
     )
 
 

@@ -62,8 +62,7 @@ class Device(FrozenSpec):
         launch_overhead: Fixed time per operator. Defaults to 0 s.
         power: Power draw while computing. If omitted, no step energy is reported.
         idle_power: Power draw while idle. Defaults to `power`.
-        compute_capability: CUDA compute capability reported to scripts. Defaults to "8.0" if `flops` has bf16,
-            otherwise "7.0".
+        compute_capability: CUDA compute capability, such as "8.0". A device that has one is treated as a GPU.
         multiprocessors: Number of streaming multiprocessors.
         efficiency_profile: The measured GPU whose kernel efficiencies apply, e.g. "h100-sxm5". If omitted, kernels are
             assumed to reach the peak rates.

@@ -91,12 +91,6 @@ def resolve_prices(prices: PricesLike | None, device_names: Collection[str]) -> 
     return PriceList(kind=kind, user_prices=user_prices)
 
 
-def find_gpu_price(device: Device, price: PricesLike | None = None) -> GpuPrice | None:
-    """Return the price that `plan` takes for a rented device, given its argument `price`, or None if there is none."""
-    prices = resolve_prices(price, {device.name})
-    return prices.user_prices.get(device.name) or prices.list_price(device)
-
-
 def _parse_user_prices(prices: PricesLike, device_names: set[str]) -> dict[str, GpuPrice]:
     by_gpu: float | str | Mapping[str, float | str] = prices
     if isinstance(prices, str) and "=" in prices:

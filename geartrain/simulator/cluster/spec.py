@@ -79,8 +79,7 @@ class Host(FrozenSpec):
         cores: Number of CPU cores. If omitted, each worker has its own.
         optimizer_bandwidth: Total memory bandwidth of the CPUs during an optimizer step, or while gathering node
             features. The default was measured on one machine; see `geartrain.simulator.compute.host_work`.
-        storage_bandwidth: Rate at which one rank writes a simulated script's checkpoint, or reads or writes optimizer
-            state on disk. Default: 1 GB/s.
+        storage_bandwidth: Rate at which one rank reads or writes optimizer state on disk. Default: 1 GB/s.
         source: Source of the figures.
     """
 

@@ -23,7 +23,6 @@ from geartrain.runtime.launch.local_launcher import (
     launch,
 )
 from geartrain.runtime.launch.rank_exits import LaunchOutcome
-from geartrain.runtime.launch.rank_output import output_descriptors
 from geartrain.runtime.launch.rank_process import LaunchProgram, RankJob
 from geartrain.runtime.launch.signals import raise_on_signals, save_on_signals
 from geartrain.runtime.launch.torch_settings import TorchSettings
@@ -129,7 +128,6 @@ def run_emulated(
     timeout: float,
     *,
     settings: TorchSettings | None,
-    prefix_output: bool = False,
     preemptible: bool = False,
 ) -> RunRecord:
     """Run `program` in one process per rank on the emulated network of `placement`. See `launch` for the options."""
@@ -143,7 +141,7 @@ def run_emulated(
     roles = [placement.role(rank) for rank in range(placement.num_ranks)]
 
     def start(job: RankJob, outcome: LaunchOutcome) -> None:
-        _run_processes(supervisor, network, placement, job, prefix_output, outcome, fault_schedule)
+        _run_processes(supervisor, network, placement, job, outcome, fault_schedule)
 
     emulated = EmulatedProgram(program, rank_configs, supervisor.run_id, compute, seed, fault_schedule)
     try:
@@ -197,24 +195,22 @@ def _run_processes(
     network: supervisor_client.EmulatedNetworkHandle,
     placement: Placement,
     job: RankJob,
-    prefix_output: bool,
     outcome: LaunchOutcome,
     fault_schedule: FaultSchedule,
 ) -> None:
     sys.stdout.flush()
     sys.stderr.flush()
     with ExitStack() as stack:
-        descriptors = stack.enter_context(output_descriptors(len(job.roles), prefix_output))
         stack.enter_context(raise_on_signals())
         if job.preemptible:
             stack.enter_context(save_on_signals(job.request_save))
         # Auxiliary processes go last, so that the indices of the others equal their ranks.
         children = sorted(
-            make_child_process_specs(network, placement, job, prefix_output),
+            make_child_process_specs(network, placement, job),
             key=lambda child: child.auxiliary,
         )
         result, outcome.interrupted = supervisor.run_children(
-            network, children, descriptors, KILL_GRACE_SECONDS, fault_schedule, job.stop_signal
+            network, children, KILL_GRACE_SECONDS, fault_schedule, job.stop_signal
         )
     outcome.failed_exit_codes = dict(result.failed)
     outcome.link_bytes = {link: float(nbytes) for link, (nbytes, _) in result.link_traffic.items() if nbytes}

@@ -68,7 +68,7 @@ class EmulatedProgram:
     def run(self, rank: RankProcess) -> Any:
         """Set up emulation for `rank` and run the wrapped function."""
         config = self.rank_configs[rank.rank]
-        # Subprocesses of a script must inherit the run ID and use the emulated link.
+        # Subprocesses of a rank must inherit the run ID and use the emulated link.
         os.environ.update(
             {RUN_ID_ENV: self.run_id, "GLOO_SOCKET_IFNAME": config.interface, "TP_SOCKET_IFNAME": config.interface}
         )

@@ -31,12 +31,9 @@ def _next_port() -> int:
 
 
 def make_child_process_specs(
-    network: EmulatedNetworkHandle, placement: Placement, job: RankJob, prefix_output: bool
+    network: EmulatedNetworkHandle, placement: Placement, job: RankJob
 ) -> Iterator[ChildProcessSpec]:
-    """Yield a description of each process to start for an emulated run.
-
-    With `prefix_output`, each rank has its own stdout and stderr, so that its lines can be labeled.
-    """
+    """Yield a description of each process to start for an emulated run."""
     host_by_rank = network.plan.host_by_rank
     port = _next_port()
     master = network.info.addresses[host_by_rank[0]]
@@ -44,6 +41,5 @@ def make_child_process_specs(
         host_by_rank[0], {}, pickle.dumps(partial(serve_rendezvous_store, master, port, job)), auxiliary=True
     )
     for rank, host in enumerate(host_by_rank):
-        output = (2 * rank, 2 * rank + 1) if prefix_output else (0, 1)
         environ = make_torchrun_env(rank, placement.nodes, address=master, port=port, run_id=Path(job.folder).name)
-        yield ChildProcessSpec(host, environ, pickle.dumps(partial(run_rank, job)), output)
+        yield ChildProcessSpec(host, environ, pickle.dumps(partial(run_rank, job)))

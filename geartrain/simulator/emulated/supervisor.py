@@ -171,13 +171,14 @@ class _SupervisedRun:
 
     def _receive_descriptors(self) -> list[int]:
         with socket.socket(fileno=os.dup(self._control.fileno())) as channel:
-            _, descriptors, _, _ = socket.recv_fds(channel, 1, self._request.num_descriptors)
+            _, descriptors, _, _ = socket.recv_fds(channel, 1, maxfds=2)
         return list(descriptors)
 
     def _run_child(self, child: ChildProcessSpec, descriptors: list[int], start_socket: socket.socket) -> NoReturn:
         self._network.enter_host_namespace(child.host)
-        for target_fd, index in enumerate(child.output_fd_indices, 1):
-            os.dup2(descriptors[index], target_fd)
+        stdout, stderr = descriptors
+        os.dup2(stdout, 1)
+        os.dup2(stderr, 2)
         for fd in {*descriptors, *self._network.file_descriptors(), self._control.fileno(), self._parent, *self._ranks}:
             os.close(fd)
         os.environ.update(child.environ)

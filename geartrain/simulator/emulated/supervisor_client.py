@@ -104,7 +104,6 @@ class NetworkSupervisorClient:
         self,
         network: EmulatedNetworkHandle,
         children: Sequence[ChildProcessSpec],
-        descriptors: Sequence[int],
         grace: float,
         fault_schedule: FaultSchedule | None = None,
         stop_signal: signal.Signals = signal.SIGTERM,
@@ -116,14 +115,13 @@ class NetworkSupervisorClient:
                     network.plan,
                     tuple(children),
                     multiprocessing_spawn_data(),
-                    len(descriptors),
                     grace,
                     fault_schedule,
                     stop_signal,
                 )
             )
             with socket.socket(fileno=os.dup(self._control.fileno())) as channel:
-                socket.send_fds(channel, [b"d"], list(descriptors))
+                socket.send_fds(channel, [b"d"], [1, 2])  # stdout and stderr
             return self._wait_for_children()
 
     def _wait_for_children(self) -> tuple[EmulatedRunResult, str | None]:

@@ -20,14 +20,12 @@ class ChildProcessSpec:
         host: Index of its host in the network plan.
         environ: Additional environment variables.
         pickled_callable: A pickled callable that takes no arguments.
-        output_fd_indices: Indices of its stdout and stderr among the descriptors sent with the request.
         auxiliary: Whether it is terminated when the others exit, instead of being waited for.
     """
 
     host: int
     environ: Mapping[str, str]
     pickled_callable: bytes = field(repr=False)
-    output_fd_indices: tuple[int, int] = (0, 1)
     auxiliary: bool = False
 
 
@@ -49,7 +47,7 @@ class BuildNetworkRequest:
 class RunChildrenRequest:
     """Request to fork processes in an emulated network. The reply is an `EmulatedRunResult`.
 
-    At least two file descriptors follow the request.
+    The file descriptors of stdout and stderr follow the request.
 
     Attributes:
         preparation_data: The client's modules and paths, for `multiprocessing.spawn.prepare`.
@@ -61,7 +59,6 @@ class RunChildrenRequest:
     plan: NetworkPlan
     children: tuple[ChildProcessSpec, ...]
     preparation_data: Mapping[str, Any] = field(repr=False)
-    num_descriptors: int = 2
     grace_seconds: float = 5.0
     fault_schedule: FaultSchedule | None = None
     stop_signal: signal.Signals = signal.SIGTERM

@@ -138,7 +138,7 @@ def with_framework_timing(compute_model: ComputeModel, framework: FrameworkProfi
 
 
 def with_eager_timing(compute_model: ComputeModel, cluster: Cluster) -> ComputeModel:
-    """Add the overheads of eager PyTorch, which simulated strategies and scripts use, to operator time estimates."""
+    """Add the overheads of eager PyTorch, which simulated strategies use, to operator time estimates."""
     return with_framework_timing(compute_model, load_framework("eager"), cluster.nodes[0].device)
 
 

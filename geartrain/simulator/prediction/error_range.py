@@ -114,34 +114,6 @@ def weigh_error_causes(
     }
 
 
-def weigh_script_error_causes(
-    cluster: Cluster,
-    num_workers: int,
-    *,
-    host: float,
-    exposed: float,
-    communication: float,
-    offloads: bool,
-    has_experts: bool,
-) -> CauseWeights:
-    """Return how much each cause of error applies to a simulated script, whose kernels are timed as in a prediction.
-
-    Args:
-        host, exposed, communication: Fractions of the step that depend on the host, on exposed communication, and on
-            any communication.
-    """
-    weights: dict[ErrorCause, float] = dict.fromkeys(load_error_widths(), 0.0)
-    weights["typical"] = 1.0
-    weights["framework"] = 1.0  # nothing was fitted to this script
-    weights["borrowed_gpu"] = float(_borrows_kernel_times(cluster))
-    weights["host"] = host
-    weights["communication"] = exposed
-    weights["pcie"] = min(1.0, communication) if _uses_unmeasured_pcie(cluster, num_workers) else 0.0
-    weights["offload"] = float(offloads)
-    weights["experts"] = float(has_experts)
-    return weights
-
-
 def has_experts(workload: Workload) -> bool:
     """Return whether a model is a mixture of experts."""
     return contains_op(workload.layers, "_grouped_mm")

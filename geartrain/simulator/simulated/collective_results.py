@@ -37,16 +37,14 @@ def write_collective_outputs(calls: Sequence[CollectiveCall]) -> None:
     with torch.no_grad(), without_dispatch_modes():
         for position in range(len(calls[0].items)):
             for call, sources in zip(calls, compute_outputs(calls, position), strict=True):
-                if call.deliver_outputs is not None:
-                    call.deliver_outputs(position, sources)
-                elif sources:
+                if sources:
                     for output, source in zip(call.items[position].outputs, sources, strict=True):
                         copy_data(output, source)
 
 
 def _uses_meta_tensors(call: CollectiveCall) -> bool:
     """Return whether a call uses meta tensors. Only first inputs are checked, to avoid quadratic cost."""
-    return call.deliver_outputs is None and all(tensor.is_meta for item in call.items for tensor in item.inputs[:1])
+    return all(tensor.is_meta for item in call.items for tensor in item.inputs[:1])
 
 
 def copy_data(target: Tensor, source: Tensor) -> None:
@@ -66,19 +64,18 @@ def copy_data(target: Tensor, source: Tensor) -> None:
         target.view(-1)[: source.numel()].copy_(source.reshape(-1))
 
 
-def reduce_tensors(tensors: Sequence[Tensor], name: str, *, in_place: bool = False) -> Tensor:
-    """Reduce `tensors` in order with the named reduction, into the first tensor if `in_place`."""
+def reduce_tensors(tensors: Sequence[Tensor], name: str) -> Tensor:
+    """Reduce `tensors` in order with the named reduction, into a new tensor."""
     combine = _REDUCE_FNS[name]
     first = tensors[0]
     if first.is_meta:
         return first
-    in_place = in_place and not first.is_sparse  # a sparse result would get new storage
-    total = first.data if in_place else first.data.clone()
+    total = first.data.clone()
     for tensor in tensors[1:]:
         combine(total, tensor.data)
     if name == "avg":
         total.div_(len(tensors), rounding_mode=None if total.is_floating_point() or total.is_complex() else "trunc")
-    return first if in_place else total
+    return total
 
 
 # Each function below returns every rank's output tensors for one item of a collective. Ranks without outputs get an
@@ -87,7 +84,7 @@ def reduce_tensors(tensors: Sequence[Tensor], name: str, *, in_place: bool = Fal
 
 def _reduce_inputs(calls: Sequence[CollectiveCall], position: int, shard: int = 0) -> Tensor:
     tensors = [call.items[position].inputs[shard] for call in calls]
-    return reduce_tensors(tensors, calls[0].op, in_place=calls[0].deliver_outputs is not None)
+    return reduce_tensors(tensors, calls[0].op)
 
 
 def _outputs_for_root_only(

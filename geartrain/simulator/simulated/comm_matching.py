@@ -9,7 +9,7 @@ completes when the last byte is sent, and the receiver one latency later. Data i
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 from weakref import WeakMethod
@@ -26,7 +26,6 @@ from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent
 from geartrain.simulator.simulated.state import CollectiveNetworkLoad, SimulationState, format_ranks
 from geartrain.training.trace.rank_log import CommOp
 
-_EMPTY_TENSOR = torch.empty(0, device="meta")
 _ROOTED_COLLECTIVES = frozenset({"broadcast", "reduce", "gather", "scatter"})
 
 
@@ -110,8 +109,6 @@ class PendingCollective:
 
     Attributes:
         mismatched_signature: The signature of a call that was rejected.
-        after: The ends of the operations that are ahead of it on its ranks' NCCL communicators.
-        launched_before: By group, how many NCCL collectives a rank had launched before this one, and that rank.
     """
 
     def __init__(self, group_state: SimulatedGroupState, sequence: int, call_sig: tuple[Any, ...], size: int) -> None:
@@ -121,8 +118,6 @@ class PendingCollective:
         self.mismatched_signature: tuple[Any, ...] | None = None
         self.calls: list[CollectiveCall | None] = [None] * group_state.size
         self.ops: list[CommOp] = []
-        self.after: list[SimEvent] = []
-        self.launched_before: dict[SimulatedGroupState, tuple[int, int]] = {}
         self.entrants: list[int] = []  # group ranks, in the order of `ops`
         self.load = group_state.collective_link_load(call_sig, size)
         self.done = SimEvent(WeakMethod(self._describe))
@@ -133,12 +128,7 @@ class PendingCollective:
 
     def missing_ranks(self) -> list[int]:
         """Return the global ranks that have not entered the collective."""
-        group = self.group_state
-        return [
-            rank
-            for index, rank in enumerate(group.ranks)
-            if self.calls[index] is None and group.is_member_simulated(index)
-        ]
+        return [rank for rank, call in zip(self.group_state.ranks, self.calls, strict=True) if call is None]
 
     def _describe(self) -> str:
         text = (
@@ -151,11 +141,7 @@ class PendingCollective:
 
 
 class PendingMessage:
-    """A posted send or receive. Ranks are group ranks; `peer` is None for a receive from any rank.
-
-    If `on_receive` is set, the buffer is in another process: the callback gets the received data, and sent data is
-    already a copy.
-    """
+    """A posted send or receive. Ranks are group ranks; `peer` is None for a receive from any rank."""
 
     __slots__ = (
         "__weakref__",
@@ -164,7 +150,6 @@ class PendingMessage:
         "group_state",
         "is_send",
         "matched",
-        "on_receive",
         "op",
         "peer",
         "tag",
@@ -180,12 +165,10 @@ class PendingMessage:
         peer: int | None,
         tag: int,
         op: CommOp,
-        on_receive: Callable[[Tensor], None] | None = None,
     ) -> None:
         self.group_state = group_state
         self.tensor = tensor
         self.is_send = is_send
-        self.on_receive = on_receive
         self.group_rank = group_rank
         self.peer = peer
         self.tag = tag
@@ -197,8 +180,6 @@ class PendingMessage:
         action = "send to" if self.is_send else "recv from"
         peer_name = "any rank" if self.peer is None else f"rank {self.group_state.ranks[self.peer]}"
         state = "in flight" if self.matched else f"no matching {'recv' if self.is_send else 'send'} is posted"
-        if not self.matched and self.done.callbacks:
-            state += " (NCCL starts later operations only after this one; use batch_isend_irecv)"
         return (
             f"{action} {peer_name}, tag {self.tag}, "
             f"group {self.group_state.name} ({format_size(self.op.size)}), {state}"
@@ -213,37 +194,13 @@ class SimulatedGroupState:
         self.name = name
         self.ranks = ranks
         self.size = len(ranks)
-        self.num_running = self.size
         self.pending_collectives: dict[int, PendingCollective] = {}
-        self.gpu_owners: dict[tuple[int, int, int], int] = {}  # rank by (NCCL communicator, node, GPU index)
         self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
         self._running: deque[PendingCollective] = deque()
         self._sends: dict[tuple[int, int], list[PendingMessage]] = {}
         self._recvs: dict[tuple[int, int], list[PendingMessage]] = {}
         self._transfer_queues: dict[tuple[int, int], deque[tuple[PendingMessage, PendingMessage]]] = {}
-        self._joined: set[int] = set()
         self._lost_ranks: set[int] = set()
-        self.created = SimEvent(WeakMethod(self._describe))
-
-    def is_member_simulated(self, group_rank: int) -> bool:
-        """Return whether a member runs the program itself, rather than being represented by another rank."""
-        return True
-
-    def join(self, group_rank: int) -> SimEvent:
-        """Record that a rank created the group. Return the event that fires once all ranks have."""
-        self._joined.add(group_rank)
-        scheduler = self.simulation.scheduler
-        if len(self._joined) == self.num_running:
-            # deferred, so that ranks resume in rank order
-            scheduler.call_at(scheduler.now, lambda: scheduler.fire_event(self.created))
-        return self.created
-
-    def missing_ranks(self) -> list[int]:
-        """Return the global ranks that have not created the group yet."""
-        return [rank for position, rank in enumerate(self.ranks) if position not in self._joined]
-
-    def _describe(self) -> str:
-        return f"new_group for {format_ranks(self.ranks)}, not called by {format_ranks(self.missing_ranks())}"
 
     # --- collectives ------------------------------------------------------------------------------------------------
 
@@ -267,13 +224,11 @@ class SimulatedGroupState:
         collective.entrants.append(group_rank)
         if self._lost_ranks:
             self._fail_with_peer_lost(collective.done)
-        if len(collective.ops) == self.num_running:
+        if len(collective.ops) == self.size:
             del self.pending_collectives[sequence]
             self._finalize_network_load(collective, group_rank)
             last_entry_time = max(op.posted for op in collective.ops)
-            scheduler = self.simulation.scheduler
-            enqueue = partial(self._enqueue_collective, collective)
-            scheduler.call_at(last_entry_time, lambda: scheduler.call_after(collective.after, enqueue))
+            self.simulation.scheduler.call_at(last_entry_time, partial(self._enqueue_collective, collective))
         return collective
 
     def _finalize_network_load(self, collective: PendingCollective, group_rank: int) -> None:
@@ -287,7 +242,6 @@ class SimulatedGroupState:
 
     def _enqueue_collective(self, collective: PendingCollective) -> None:
         """Queue a collective at the virtual time at which its last rank entered."""
-        collective.after = []  # or each would keep all earlier ones alive
         if self._lost_ranks:
             self._fail_with_peer_lost(collective.done)
             return
@@ -314,7 +268,8 @@ class SimulatedGroupState:
 
         def transfer() -> None:
             if load.max_link_bytes > 0.0:
-                self._start_collective_flow(collective, lambda now: self._end_collective(collective))
+                network = self.simulation.network
+                network.start(scheduler.now, 1.0, load.bytes_by_link, lambda now: self._end_collective(collective))
             else:
                 self._end_collective(collective)
 
@@ -323,12 +278,6 @@ class SimulatedGroupState:
         else:
             transfer()
 
-    def _start_collective_flow(self, collective: PendingCollective, on_done: Callable[[float], None]) -> None:
-        self.simulation.network.start(self.simulation.scheduler.now, 1.0, collective.load.bytes_by_link, on_done)
-
-    def _write_outputs(self, collective: PendingCollective, calls: Sequence[CollectiveCall]) -> None:
-        collective_results.write_collective_outputs(calls)
-
     def _end_collective(self, collective: PendingCollective) -> None:
         scheduler = self.simulation.scheduler
         if collective.done.error is not None:
@@ -336,10 +285,7 @@ class SimulatedGroupState:
             return
         calls = [call for call in collective.calls if call is not None]
         with self.simulation.compute_pool.accessing_tensors_of(self.ranks):
-            self._write_outputs(collective, calls)
-        for call in calls:
-            if call.deliver_outputs is not None:
-                call.items = []  # release the borrowed tensors; the collective may outlive them
+            collective_results.write_collective_outputs(calls)
         for op in collective.ops:
             op.done = scheduler.now
         self._record_comm_interval(self.ranks, collective.ops)
@@ -457,26 +403,20 @@ class SimulatedGroupState:
             scheduler.fire_event(send.done)
             data = send.tensor
             with self.simulation.compute_pool.accessing_tensors_of([self.ranks[send.group_rank]]):
-                if route.latency > 0.0 and send.on_receive is None:
+                if route.latency > 0.0:
                     data = _clone_sent_tensor(data)
-            if send.on_receive is not None:
-                send.tensor = _EMPTY_TENSOR  # release the borrowed tensor
             scheduler.call_at(scheduler.now + route.latency, lambda: self._deliver_message(send, recv, data))
             queue.popleft()
             if queue:
                 self._transfer_next_message(queue)
 
         def start_flow() -> None:
-            self._start_message_flow(self.ranks[send.group_rank], self.ranks[recv.group_rank], send.op.size, on_sent)
+            self.simulation.network.start(scheduler.now, float(send.op.size), route.links, on_sent)
 
         if route.send_overhead > 0.0:
             scheduler.call_at(scheduler.now + route.send_overhead, start_flow)
         else:
             start_flow()
-
-    def _start_message_flow(self, source: int, target: int, size: int, on_done: Callable[[float], None]) -> None:
-        links = self.simulation.placement.route(source, target).links
-        self.simulation.network.start(self.simulation.scheduler.now, float(size), links, on_done)
 
     # --- lost ranks -------------------------------------------------------------------------------------------------
 
@@ -506,12 +446,9 @@ class SimulatedGroupState:
 
     def _deliver_message(self, send: PendingMessage, recv: PendingMessage, data: Tensor) -> None:
         scheduler = self.simulation.scheduler
-        if recv.on_receive is not None:
-            recv.on_receive(data)
-        else:
-            access = self.simulation.compute_pool.accessing_tensors_of([self.ranks[recv.group_rank]])
-            with access, torch.no_grad(), without_dispatch_modes():
-                collective_results.copy_data(recv.tensor, data)
+        access = self.simulation.compute_pool.accessing_tensors_of([self.ranks[recv.group_rank]])
+        with access, torch.no_grad(), without_dispatch_modes():
+            collective_results.copy_data(recv.tensor, data)
         recv.op.done = scheduler.now
         self._record_comm_interval([self.ranks[recv.group_rank]], [send.op, recv.op])
         scheduler.fire_event(recv.done)

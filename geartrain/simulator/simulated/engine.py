@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.seeding import derive_seed
-from geartrain.common.torch_compat import add_group_to_world, set_default_group
+from geartrain.common.torch_compat import Store, add_group_to_world, make_local_store, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
 from geartrain.runtime.base import Engine
 from geartrain.runtime.launch.signals import save_on_signals
@@ -61,7 +61,6 @@ from geartrain.simulator.simulated.replay import (
     retimed_record,
 )
 from geartrain.simulator.simulated.state import RankState, SimulationState
-from geartrain.simulator.simulated.store import SimulatedStore
 from geartrain.simulator.simulated.tape import MarkSpan, MarkStep, RankTape
 from geartrain.simulator.timing_only.binding import bind_timing_only
 from geartrain.training.checkpoint.files import read_checkpoint_metadata
@@ -209,7 +208,7 @@ class SimulatedEngine(Engine):
             swappables.append(AcceleratorRngState(device, seed))
             accelerator_costs = AcceleratorOpCosts()
         ranks = RankThreads(simulation, seed, self._compute, swappables, accelerator_costs)
-        store = SimulatedStore(simulation)
+        store = make_local_store()
         explain.set_timeout(self._timeout)
         prepare(simulation)
 
@@ -252,7 +251,7 @@ def _check_events_name_workers(placement: Placement) -> None:
             )
 
 
-def _init_default_group(simulation: SimulationState, store: SimulatedStore, rank: int) -> None:
+def _init_default_group(simulation: SimulationState, store: Store, rank: int) -> None:
     """Initialize the default process group, which contains all workers."""
     workers = simulation.worker_ranks
     if rank < len(workers):

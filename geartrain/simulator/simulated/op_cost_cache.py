@@ -136,18 +136,15 @@ class RepeatedOpCostCache:
 
     Args:
         mode: The dispatch mode that intercepts the thread's operators.
-
-    Attributes:
-        simulation: Set if the rank is a thread of this simulation. A script's rank has a process of its own and
-            reports every operator to the diagnosis, so only `cached_region` applies to it.
+        simulation: The simulation that the thread belongs to.
     """
 
-    def __init__(self, mode: OpInterceptor) -> None:
+    def __init__(self, mode: OpInterceptor, simulation: SimulationState) -> None:
         self._mode = mode
         self._recordings: dict[Hashable, _Recording | None] = {}
         self.in_region = False
         self._is_paused = False
-        self.simulation: SimulationState | None = None
+        self._simulation = simulation
 
     def _can_cache(self) -> bool:
         mode = self._mode
@@ -156,7 +153,7 @@ class RepeatedOpCostCache:
 
     def pause_interception(self) -> bool:
         # Even untimed code makes the host wait for the queued kernels when it reads a value.
-        if self.simulation is None or self._mode.queues_kernels or not self._can_cache():
+        if self._mode.queues_kernels or not self._can_cache():
             return False
         self._mode.suspend()
         self._is_paused = True
@@ -205,7 +202,7 @@ class RepeatedOpCostCache:
 
     @contextmanager
     def tracing_forward(self, model: torch.nn.Module, key: Hashable) -> Iterator[None]:
-        if self.simulation is None or not self._can_cache():
+        if not self._can_cache():
             yield
             return
         self._mode.forward_trace = ForwardOpTrace(model, key)
@@ -216,12 +213,11 @@ class RepeatedOpCostCache:
 
     def run_backward(self, compute: Callable[[], None], loss: Tensor, gradient: Tensor) -> None:
         trace = self._mode.forward_trace
-        simulation = self.simulation
-        if trace is None or simulation is None:
+        if trace is None:
             compute()
             return
-        pool = simulation.compute_pool
-        rank = simulation.scheduler.current_thread().rank
+        pool = self._simulation.compute_pool
+        rank = self._simulation.scheduler.current_thread().rank
         reads_shared = pool.is_parallel and pool.note_reads(rank, trace.input_storages())
         backward = trace.backward_pass(loss, gradient)
         self._mode.forward_trace = None
@@ -240,21 +236,18 @@ class RepeatedOpCostCache:
         backward: BackwardPass | None = None,
         reads_shared: bool = False,
     ) -> None:
-        simulation = self.simulation
-        if simulation is None or not self._can_cache():
+        if not self._can_cache():
             compute()
             return
         recording = self._recordings.get(key)
         if recording is not None:
-            self._replay(simulation, compute, recording, reads_shared)
+            self._replay(compute, recording, reads_shared)
         elif key in self._recordings:
             compute()
         else:
-            self._record(simulation, compute, key, backward)
+            self._record(compute, key, backward)
 
-    def _record(
-        self, simulation: SimulationState, compute: Callable[[], None], key: Hashable, backward: BackwardPass | None
-    ) -> None:
+    def _record(self, compute: Callable[[], None], key: Hashable, backward: BackwardPass | None) -> None:
         recorder = _Recorder(self, self._mode)
         with recorder.recording():
             compute()
@@ -267,33 +260,31 @@ class RepeatedOpCostCache:
         is_concurrent = (
             _is_worth_another_core(recorder.segments)
             and not recorder.log.has_subclasses
-            and not simulation.shared_tensors
+            and not self._simulation.shared_tensors
             and (backward is None or backward.is_private())
         )
         self._store(key, _Recording(tuple(recorder.segments), is_concurrent, backward))
         # A rank whose threads race, as under asynchronous gossip, must see the same events as after a replay.
         if is_concurrent and len(recorder.segments) == 1:
-            simulation.scheduler.run_earlier_events()
+            self._simulation.scheduler.run_earlier_events()
 
-    def _replay(
-        self, simulation: SimulationState, compute: Callable[[], None], recording: _Recording, reads_shared: bool
-    ) -> None:
+    def _replay(self, compute: Callable[[], None], recording: _Recording, reads_shared: bool) -> None:
         """Compute a whole region, and then run its callbacks, each at the virtual time at which it was reached."""
         callbacks: list[Callable[[], None]] = []
         compute_all = partial(_collect_callbacks, compute, callbacks)
         first, *later = recording.segments
         if recording.is_concurrent:
-            rank = simulation.scheduler.current_thread().rank
+            rank = self._simulation.scheduler.current_thread().rank
             with self._without_interception():
-                future = simulation.compute_pool.start(rank, compute_all)
+                future = self._simulation.compute_pool.start(rank, compute_all)
             try:
                 if reads_shared:  # only real time passes, so the order of events is the same
-                    simulation.compute_pool.wait_for([rank])
+                    self._simulation.compute_pool.wait_for([rank])
                 self._mode.add_op_times(first)
                 # This happens on one core too, so that the order of events does not depend on the machine.
-                simulation.scheduler.run_earlier_events()
+                self._simulation.scheduler.run_earlier_events()
             finally:
-                simulation.compute_pool.wait_for([rank])
+                self._simulation.compute_pool.wait_for([rank])
             future.result()
         else:
             with self._without_interception():

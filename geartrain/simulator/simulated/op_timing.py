@@ -31,8 +31,9 @@ from geartrain.simulator.compute.async_launch import HostAndDeviceClocks, Kernel
 from geartrain.simulator.compute.host_work import HostResourcesPerRank
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
-from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler, SimThread, SimulationStopped
+from geartrain.simulator.simulated.discrete_event.scheduler import SimThread, SimulationStopped
 from geartrain.simulator.simulated.op_cost_cache import OpLog, RepeatedOpCostCache
+from geartrain.simulator.simulated.state import SimulationState
 from geartrain.training.core import compute_accounting
 from geartrain.training.core.compute_accounting import COLLECTIVE_LAUNCH, HOST_SYNC, OpCostSequence
 from geartrain.training.core.op_cost import OpCost
@@ -41,7 +42,7 @@ from geartrain.training.core.op_cost import OpCost
 class ComputeSpeedSampler:
     """Samples a rank's compute speed for every step from device speed, jitter and straggling.
 
-    If the program marks no steps (a script), the speed is resampled each time the rank has blocked on other ranks.
+    If the program marks no steps, the speed is resampled each time the rank has blocked on other ranks.
 
     Args:
         device_speed: Speed settings of the device, from the cluster.
@@ -185,14 +186,14 @@ class OpTimingMode(DispatchMode):
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        simulation: SimulationState,
         thread: SimThread,
         costs: OpCostCache,
         op_times: OpTimeCache,
         speed_sampler: ComputeSpeedSampler,
     ) -> None:
         super().__init__()
-        self._scheduler = scheduler
+        self._scheduler = simulation.scheduler
         self._thread = thread
         self._cost = costs
         self._op_times = op_times
@@ -206,7 +207,7 @@ class OpTimingMode(DispatchMode):
         self.forward_trace: ForwardOpTrace | None = None
         """Receives the operators of a forward pass."""
         self._explicit_calls = 0
-        self.repeats = RepeatedOpCostCache(self)
+        self.repeats = RepeatedOpCostCache(self, simulation)
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -303,8 +304,7 @@ class OpTimingMode(DispatchMode):
         self._explicit_calls += 1
         if self._scheduler.stopping:
             raise SimulationStopped
-        is_script = self.repeats.simulation is None  # whose mode reports every launch to the diagnosis
-        if (self._op_times.queued and is_script) or self._speed_sampler.next_change_time < inf:
+        if self._speed_sampler.next_change_time < inf:
             for work in op_costs.items:
                 self._advance_clock(work)
             return

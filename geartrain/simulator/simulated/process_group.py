@@ -5,7 +5,7 @@ This module posts, awaits and logs operations. See `comm_matching` for how they 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
@@ -26,7 +26,7 @@ from geartrain.common.torch_compat import (
 )
 from geartrain.simulator.simulated import collective_results
 from geartrain.simulator.simulated.comm_matching import PendingCollective, PendingMessage, SimulatedGroupState, nbytes
-from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent, current_sim_thread
+from geartrain.simulator.simulated.discrete_event.scheduler import current_sim_thread
 from geartrain.simulator.simulated.state import SimThreadState, SimulationState
 from geartrain.simulator.simulated.tape import AwaitOperation
 from geartrain.training.trace.rank_log import CommOp
@@ -54,10 +54,10 @@ class SimulatedWork(dist.Work):
         self.tape_index: int | None = None
         """The number of the operation on its rank's tape, until the rank first waits for it."""
 
-    def wait(self, timeout: Any = None, log_blocked: bool = True) -> bool:
-        """Block in virtual time until the operation completes. Log the wait if `log_blocked`."""
+    def wait(self, timeout: Any = None) -> bool:
+        """Block in virtual time until the operation completes."""
         simulation = self._simulation
-        if timeout or not log_blocked:
+        if timeout:
             simulation.scheduler.depends_on_timing = True
         caller = current_sim_thread()
         if self.tape_index is not None and caller is not None and caller.tape is not None:
@@ -68,18 +68,12 @@ class SimulatedWork(dist.Work):
             begin = thread.now
             deadline = None if not timeout else begin + timeout.total_seconds()
             completed = simulation.scheduler.wait(self.done, deadline)
-            if log_blocked:
-                simulation.record_blocked(thread, begin, self.op.key, self.op.kind)
+            simulation.record_blocked(thread, begin, self.op.key, self.op.kind)
             if not completed:
                 raise TimeoutError(f"timed out after {timeout} of virtual time: {self.done}")
         if self.done.error is not None:
             raise self.done.error
         return True
-
-    def missing_ranks(self) -> list[int]:
-        """Global ranks that have not entered the collective."""
-        collective = self.operation
-        return collective.missing_ranks() if isinstance(collective, PendingCollective) and not self.done.done else []
 
     def is_completed(self) -> bool:
         return self._simulation.scheduler.poll(self.done)
@@ -98,11 +92,6 @@ class SimulatedWork(dist.Work):
 
     def result(self) -> list[Tensor]:
         return list(self._result)
-
-    @property
-    def end_time(self) -> float:
-        """Virtual time at which the operation completed."""
-        return self.done.time
 
     def source_rank(self) -> int:
         """Group rank of the sender of a received message; -1 if there is no peer."""
@@ -150,8 +139,8 @@ class SimulatedGroup(PythonProcessGroup):
                 raise CollectiveMismatch(f"the reduction {call.op} of {call.kind} is not simulated, nor is it in gloo")
         return self.enter(call)
 
-    def enter(self, call: CollectiveCall, after: Sequence[SimEvent] = ()) -> SimulatedWork:
-        """Enter a collective whose reduction is given by name. It starts only `after` these events."""
+    def enter(self, call: CollectiveCall) -> SimulatedWork:
+        """Enter a collective whose reduction is given by name."""
         group_state = self.group_state
         simulation = group_state.simulation
         # Earlier events need not run: the collective starts at the latest entry time, in any order of arrival.
@@ -165,7 +154,6 @@ class SimulatedGroup(PythonProcessGroup):
         thread.state.rank.log.ops.append(op)
         simulation.first_communication_time = min(simulation.first_communication_time, thread.now)
         collective = group_state.enter_collective(self.group_rank, sequence, call, op)
-        collective.after += after
         op.nbytes, op.messages = collective.load.traffic_by_rank[self.group_rank]
         outputs = call.items[0].outputs if len(call.items) == 1 else [t for item in call.items for t in item.outputs]
         work = SimulatedWork(simulation, collective, op, outputs)
@@ -181,21 +169,8 @@ class SimulatedGroup(PythonProcessGroup):
     def post_recv(self, tensor: Tensor, source: int | None, tag: int) -> dist.Work:
         return self.post_p2p(tensor, False, source, tag)
 
-    def post_p2p(
-        self,
-        tensor: Tensor,
-        is_send: bool,
-        peer: int | None,
-        tag: int,
-        on_receive: Callable[[Tensor], None] | None = None,
-        after: Sequence[SimEvent] = (),
-    ) -> SimulatedWork:
-        """Post a send or receive.
-
-        Args:
-            on_receive: Gets the data if the buffer is in another process.
-            after: Events that must fire before it can be matched.
-        """
+    def post_p2p(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int) -> SimulatedWork:
+        """Post a send or receive."""
         group_state = self.group_state
         if peer is not None and not 0 <= peer < len(group_state.ranks):
             raise RunError(
@@ -213,10 +188,10 @@ class SimulatedGroup(PythonProcessGroup):
         op = CommOp(key, kind, *sent, thread.now, thread.name, (global_rank,), size)
         thread.state.rank.log.ops.append(op)
         simulation.first_communication_time = min(simulation.first_communication_time, thread.now)
-        message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op, on_receive)
-        simulation.scheduler.call_after(after, lambda: group_state.post_message(message))
+        message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op)
+        group_state.post_message(message)
         work = SimulatedWork(simulation, message, op, [tensor])
-        if peer is None or after:
+        if peer is None:
             simulation.scheduler.depends_on_timing = True
         if thread.tape is not None:
             work.tape_index = thread.tape.add_transfer(self._membership, is_send, peer, tag, tensor)
@@ -260,8 +235,7 @@ def make_group(simulation: SimulationState, name: str, ranks: tuple[int, ...], g
     states = simulation.shared_objects_of_type(SimulatedGroupState)
     state = states.get((name, ranks))
     if state is None:
-        make_state = simulation.make_group_state or SimulatedGroupState
-        state = states[name, ranks] = make_state(simulation, name, ranks)
+        state = states[name, ranks] = SimulatedGroupState(simulation, name, ranks)
     return SimulatedGroup(state, group_rank)
 
 

@@ -210,9 +210,7 @@ class RankThreads:
         op_times = self._op_times.get(device_key)
         if op_times is None:
             op_times = self._op_times[device_key] = OpTimeCache(self._compute, *device_key)
-        mode = OpTimingMode(self.simulation.scheduler, thread, self._costs, op_times, self._speed_samplers[rank])
-        mode.repeats.simulation = self.simulation
-        return mode
+        return OpTimingMode(self.simulation, thread, self._costs, op_times, self._speed_samplers[rank])
 
     def speed_sampler(self, rank: int) -> ComputeSpeedSampler:
         """Return the object that draws the random per-step compute speed of the simulated `rank`."""
@@ -281,10 +279,9 @@ def build_run_record(simulation: SimulationState, wall: float, interrupted: str 
     main_threads = {thread.rank: thread for thread in simulation.scheduler.threads if not thread.name}
     for rank, main in main_threads.items():
         simulation.ranks[rank].log.end = main.now
-    running = [state for state in simulation.ranks if state.rank in simulation.running_ranks]
     return RunRecord(
         engine="simulated",
-        logs=[state.log for state in running],
+        logs=[state.log for state in simulation.ranks],
         results=[main_threads[state.rank].result if state.rank in main_threads else None for state in simulation.ranks],
         wall=wall,
         virtual=True,

@@ -61,7 +61,6 @@ class RankState:
     context: Any = None  # the rank's `Context`, once created
     overlap: OverlapSlowdown = field(default_factory=OverlapSlowdown)
     max_log_entries: int | None = None
-    reduces_gradients: bool = False  # whether its latest collective is a reduction in a backward pass
     has_spawned: bool = False  # whether it has ever started a background task
     _first_pending_op: int = 0
     _trace_end: float | None = None
@@ -127,9 +126,6 @@ class SimulationState:
         self.ranks: list[RankState] = []
         self.worker_ranks = tuple(range(placement.num_workers))
         self.all_ranks = tuple(range(placement.num_ranks))
-        self.running_ranks: Sequence[int] = range(placement.num_ranks)  # fewer if equivalent ranks share a process
-        # Replaces the default group state.
-        self.make_group_state: Callable[[SimulationState, str, tuple[int, ...]], Any] | None = None
         self.num_messages = 0
         self.first_communication_time = inf  # when any rank first posted a collective, send or receive
         self.tapes: list[RankTape] | None = None  # by rank, if the run is recorded
@@ -147,10 +143,6 @@ class SimulationState:
         self.notes: list[str] = []  # caveats about the run, shown with its results
         self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
         self._registries: dict[type, dict[Hashable, Any]] = {}
-
-    def describe_warnings(self) -> str:
-        """Return indented lines for the end of an error message, about what was noticed before the error."""
-        return ""
 
     def shared_objects_of_type(self, cls: type[_T]) -> dict[Hashable, _T]:
         """Return the mutable table of `cls` instances that all ranks share, such as process group states."""

@@ -22,7 +22,7 @@ def check_torch_version(installed: str) -> None:
     if _release(installed) < MIN_TORCH_VERSION:
         raise ConfigurationError(
             f"the simulator needs PyTorch 2.10 or newer, and this is PyTorch {installed}.\n"
-            f"  {INSTALL_COMMAND}; attach, init, geartrain run and geartrain doctor work without it"
+            f"  {INSTALL_COMMAND}; attach, init and geartrain doctor work without it"
         )
     if is_newer_than_tested(installed):
         warnings.warn(
@@ -30,7 +30,7 @@ def check_torch_version(installed: str) -> None:
             f"  if it fails, {INSTALL_COMMAND}",
             stacklevel=2,
         )
-        # Each Python process of a simulated command would repeat it.
+        # Each worker process of a comparison would repeat it.
         filters = [os.environ.get("PYTHONWARNINGS"), "ignore:the simulator was tested with"]
         os.environ["PYTHONWARNINGS"] = ",".join(filter(None, filters))
 

@@ -255,10 +255,6 @@ class ControlPlane(ABC):
         """End this rank's trace after `max_entries`. A process also moves its log out of memory."""
         return
 
-    def record_strategy_period(self, num_steps: int) -> None:
-        """Record after how many steps an attached strategy repeats its communication, if a script is being timed."""
-        return
-
     def is_preempted(self) -> bool:
         """Return whether a signal has asked ranks that share a process to save and exit. It may come at any time."""
         return False

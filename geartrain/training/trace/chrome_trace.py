@@ -17,7 +17,6 @@ Times are in microseconds, rounded to three decimals. The output is deterministi
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
 from typing import Any
 
 from geartrain.training.trace.intervals import Interval, subtract_intervals
@@ -75,7 +74,7 @@ def _first_busy_step(breakdown: RunBreakdown, steps: Sequence[int]) -> int | Non
 
 def _exported_time_window(record: RunRecord, breakdown: RunBreakdown, steps: Sequence[int]) -> Interval:
     """Return the time range of as many of `steps` as `MAX_TRACE_EVENTS` allows."""
-    if not steps:  # a script logs none
+    if not steps:  # the program marks none
         end = max((rank.total.end for rank in breakdown.ranks), default=0.0)
         while _count_events(record, breakdown, (0.0, end)) > MAX_TRACE_EVENTS:
             end /= 2
@@ -139,9 +138,6 @@ def _rank_events(
 def _main_thread_timeline_slices(log: RankLog, rank: RankBreakdown) -> Iterator[TimelineSlice]:
     for step in rank.steps:
         yield step.times.begin, step.times.end, "steps", f"step {step.step}", step.values
-    if not rank.steps:
-        for number, (begin, end) in enumerate(pairwise([0.0, *log.step_ends]), start=1):
-            yield begin, end, "steps", f"step {number}", {}
     computed = [span for span in log.spans if span.task_name == "" and span.kind == "compute"]
     for span in log.spans:
         if span.task_name == "":

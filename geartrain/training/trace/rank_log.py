@@ -97,8 +97,6 @@ class RankLog:
 
     Attributes:
         end: Time at which its main function ended.
-        step_ends: For a script, the time at which the last optimizer update of each training step ended.
-        activity: What the rank's program records about itself. Engines only pass it on.
     """
 
     rank: int
@@ -109,8 +107,6 @@ class RankLog:
     steps: list[StepLogEntry] = field(default_factory=list)
     counts: dict[str, float] = field(default_factory=dict)
     end: float = 0.0
-    step_ends: list[float] = field(default_factory=list)
-    activity: Any = None
 
 
 @dataclass(kw_only=True)

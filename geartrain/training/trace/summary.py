@@ -12,13 +12,9 @@ from geartrain.training.trace.time_breakdown import RankBreakdown, RunBreakdown,
 _TIE_TOLERANCE = 0.01  # ranks that end within this fraction of the run time are tied for last
 
 
-def summarise(record: RunRecord, breakdown: RunBreakdown, straggler: int | None = None) -> dict[str, Any]:
-    """Summarize a run in SI units. `time` is when the last rank ended, in virtual time if simulated.
-
-    Args:
-        straggler: The rank to describe as the slowest. Default: the one that ended last.
-    """
-    slowest = next((rank for rank in breakdown.ranks if rank.rank == straggler), None) or _slowest_rank(breakdown)
+def summarise(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
+    """Summarize a run in SI units. `time` is when the last rank ended, in virtual time if simulated."""
+    slowest = _slowest_rank(breakdown)
     lost = [f"Rank {rank} {cause}; the others continued." for rank, cause in record.lost.items()]
     return {
         "engine": record.engine,
@@ -79,7 +75,7 @@ def _describe_slowest_rank(breakdown: RunBreakdown, slowest: RankBreakdown) -> s
     reasons = _stall_reasons(breakdown, slowest)
     total = slowest.total
     share = f"{total.compute / total.time:.0%} of it computing" if total.time > 0 else "doing nothing"
-    tied = slowest is _slowest_rank(breakdown) and any(rank.total.end > total.end for rank in breakdown.ranks)
+    tied = any(rank.total.end > total.end for rank in breakdown.ranks)
     among = f" (it waited least of those that ended within {_TIE_TOLERANCE:.0%})" if tied else ""
     begin = f"Slowest is rank {slowest.rank}{among}: {format_time(total.time)}, {share}"
     if not reasons["stalls"]:

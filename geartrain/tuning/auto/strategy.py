@@ -218,7 +218,6 @@ class AutoHooks(StepHooks):
     def _switch(self, strategy: Strategy) -> None:
         self._hooks.close()
         self._use(strategy.attach(self._ctx, self._loop))
-        self._ctx.control_plane.record_strategy_period(strategy.steps_per_period)
         self.chosen = strategy
 
     # --- timing and choosing ------------------------------------------------------------------------------------------

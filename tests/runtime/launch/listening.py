@@ -1,4 +1,4 @@
-"""Lists the addresses that a run's processes listen on. As a script, asserts that all are loopback."""
+"""Lists the addresses that a run's processes listen on."""
 
 import contextlib
 import ipaddress
@@ -54,20 +54,3 @@ def fd_targets(pid):
             with contextlib.suppress(OSError):  # it has closed this file meanwhile, as watched ranks do all the time
                 found.append(os.readlink(path))
     return found
-
-
-if __name__ == "__main__":
-    import torch
-    import torch.distributed as dist
-
-    dist.init_process_group()
-    dist.all_reduce(torch.ones(1))
-    rank, port = dist.get_rank(), [None]
-    if rank == 0:
-        own = dist.TCPStore("localhost", 0, 2, True, wait_for_workers=False)
-        port = [own.port]
-    dist.broadcast_object_list(port)
-    other = dist.TCPStore("localhost", port[0], 2, False)
-    found = listening(int(sys.argv[1]))
-    assert bool(found) == (sys.argv[2] == "1") and all(ipaddress.ip_address(one).is_loopback for one in found), found
-    dist.barrier()

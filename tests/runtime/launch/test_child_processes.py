@@ -3,15 +3,17 @@
 import multiprocessing
 import os
 import signal
+import subprocess
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 import altair as alt
+import numpy
 import pytest
-from geartrain.user_scripts.ranks.run import simulate_script
-from geartrain.user_scripts.real.launch import launch_script
+import torch
 
-import geartrain
 from geartrain.common.errors import RankFailed
 from geartrain.reports.rendering import render_svg
 from geartrain.runtime.launch import child_processes
@@ -19,21 +21,21 @@ from geartrain.runtime.launch.child_processes import ChildProcess, stop_processe
 from geartrain.runtime.launch.cleanup import ProcessIdentity
 from geartrain.runtime.launch.local_launcher import launch, start_fork_server
 from geartrain.runtime.launch.signals import raise_on_signals
-from geartrain.simulator.cluster.files import load_cluster
 from tests.raising import raises_with
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
-START_WORKER = """
-import os, pathlib, signal, subprocess
-worker = subprocess.Popen(["sleep", "60"])
-pathlib.Path("pids").write_text(f"{os.getpid()} {worker.pid}")
-"""
 
+@dataclass
+class StartsWorker:
+    """A rank that starts a subprocess, saves both process IDs, and then calls `then`."""
 
-def simulate(source):
-    Path("script.py").write_text(source)
-    return simulate_script("script.py", [], load_cluster("ethernet-1g"), 1)
+    then: Callable[[], object]
+
+    def run(self, rank=None):
+        worker = subprocess.Popen(["sleep", "60"])
+        Path("pids").write_text(f"{os.getpid()} {worker.pid}")
+        self.then()
 
 
 def assert_all_exit():
@@ -48,24 +50,35 @@ def assert_all_exit():
 
 @pytest.mark.parametrize("portable", [False, True])
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGKILL"])
-def test_simulated_rank_and_its_workers_end_with_the_parent(workdir, monkeypatch, name, portable):
+def test_child_and_its_workers_end_with_the_parent(workdir, monkeypatch, name, portable):
     if portable:
         monkeypatch.setattr(child_processes, "IS_LINUX", False)
-    source = f"{START_WORKER}os.kill(os.getppid(), signal.{name})\nsum(range(10**10))"  # holds the GIL
-    assert ChildProcess("fork", lambda: simulate(source)).wait(60)
+
+    def kill_parent():
+        os.kill(os.getppid(), signal.Signals[name])
+        sum(range(10**10))  # holds the GIL
+
+    def parent():
+        ChildProcess("fork", StartsWorker(kill_parent).run).wait(60)
+
+    assert ChildProcess("fork", parent).wait(60)
     assert_all_exit()
 
 
-def test_workers_end_with_a_simulated_rank_that_exits(workdir):
-    simulate(f"{START_WORKER}os._exit(0)")
+def test_workers_end_with_a_rank_that_exits(workdir):
+    with pytest.raises(RankFailed):
+        launch(StartsWorker(lambda: os._exit(0)), ["worker"])
     assert_all_exit()
 
 
 @pytest.mark.extended
-def test_stopped_simulated_rank_times_out(workdir):
-    Path("script.py").write_text(f"{START_WORKER}os.kill(os.getpid(), signal.SIGSTOP)")
-    with raises_with(RankFailed, match="no progress", rank=0):
-        geartrain.simulate("script.py", workers=1, timeout="2 s", sandbox=False)  # the test reads its file
+def test_stopped_rank_times_out(workdir):
+    def stop():
+        time.sleep(1)  # until its first heartbeat
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+    with raises_with(RankFailed, match="stopped by a signal", rank=0):
+        launch(StartsWorker(stop), ["worker"], timeout=2)
     assert_all_exit()
 
 
@@ -82,22 +95,22 @@ def test_child_that_ignores_sigterm_is_killed():
     assert child.wait(0) == -signal.SIGKILL
 
 
-LIKE_A_NEW_INTERPRETER = """
-import multiprocessing, os, pathlib, numpy, torch
-assert multiprocessing.get_start_method(allow_none=True) is None
-assert torch.get_num_threads() == 2
-pathlib.Path("random" + os.environ["RANK"]).write_text(f"{torch.initial_seed()} {numpy.random.rand()}")
-if multiprocessing.get_start_method() == "fork":
-    assert list(torch.utils.data.DataLoader(range(2), num_workers=1, collate_fn=lambda rows: rows[0])) == [0, 1]
-"""
+def test_rank_has_default_start_method_own_seeds_and_requested_threads(monkeypatch):
+    class InspectProcess:
+        def run(self, rank):
+            assert multiprocessing.get_start_method(allow_none=True) is None
+            assert torch.get_num_threads() == 2
+            if multiprocessing.get_start_method() == "fork":
+                assert list(torch.utils.data.DataLoader(range(2), num_workers=1, collate_fn=lambda rows: rows[0])) == [
+                    0,
+                    1,
+                ]
+            return torch.initial_seed(), numpy.random.rand()
 
-
-def test_script_has_default_start_method_own_seeds_and_requested_threads(workdir, monkeypatch):
     start_fork_server()
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
-    Path("script.py").write_text(LIKE_A_NEW_INTERPRETER)
-    launch_script("script.py", ranks=2)
-    assert len({value for path in workdir.glob("random*") for value in path.read_text().split()}) == 4
+    first, second = launch(InspectProcess(), ["worker"] * 2).results
+    assert len({*first, *second}) == 4
 
 
 def test_run_folder_is_private_and_removed():

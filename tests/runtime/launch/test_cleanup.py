@@ -42,7 +42,7 @@ def test_closing_supervisor_restores_host_state(tmp_path):
     before = live_resources()
     supervisor = NetworkSupervisorClient()
     network = supervisor.get_network(PLAN)
-    ended, _ = supervisor.run_children(network, [child(0, programs.spawn_orphan, str(tmp_path / "pid"))], [1, 2], 5)
+    ended, _ = supervisor.run_children(network, [child(0, programs.spawn_orphan, str(tmp_path / "pid"))], 5)
     assert ended.failed == {}
     assert ProcessIdentity.from_pid(int((tmp_path / "pid").read_text())) is None, (
         "what a rank left behind ends with the run"
@@ -61,7 +61,7 @@ def test_child_failure_stops_other_children(tmp_path):
     failer = child(1, programs.exit_with, 3, 0.2)
     children = [child(0, programs.sleep, 60.0, ready), failer, child(2, programs.sleep, 60.0, ready)]
     started = time.monotonic()
-    ended, _ = supervisor.run_children(supervisor.get_network(PLAN), children, [1, 2], 5)
+    ended, _ = supervisor.run_children(supervisor.get_network(PLAN), children, 5)
     assert ended.failed == {1: 3}
     assert time.monotonic() - started < 50, "the others would sleep for a minute"
     supervisor.close()

@@ -5,13 +5,10 @@ import os
 import socket
 import sys
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from geartrain.user_scripts.ranks.run import simulate_script
-from geartrain.user_scripts.real.launch import launch_script
 
 import geartrain as gt
 from geartrain.runtime.launch.child_processes import ChildProcess
@@ -46,6 +43,8 @@ class ListSocketsProgram:
 
     def __call__(self, ctx):
         ctx.datagrams(64)
+        own_store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        own_store.set("key", "value")
         dist.all_reduce(torch.ones(1))
         found = listening.listening(self.root)
         dist.barrier()
@@ -70,18 +69,6 @@ def test_an_emulated_run_listens_inside_its_networks():
     own = ipaddress.ip_network("10.0.0.0/8")
     assert len(found) >= 2
     assert all(ipaddress.ip_address(one).is_loopback or ipaddress.ip_address(one) in own for one in found), found
-
-
-def test_script_run_listens_only_on_loopback():
-    launch_script(Path(listening.__file__), [str(os.getpid()), "1"], ranks=2)
-
-
-@pytest.mark.extended
-def test_simulated_script_opens_no_port():
-    def simulate():
-        simulate_script(listening.__file__, [str(os.getpid()), "0"], load_cluster("local"), 2, fake_cuda=False)
-
-    assert ChildProcess("fork", simulate).wait(60) == 0
 
 
 @pytest.mark.parametrize("address", [None, "localhost"])

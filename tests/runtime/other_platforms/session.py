@@ -14,38 +14,18 @@ if os.environ.get("PRETEND_PLATFORM") == "windows":
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 
-SCRIPT = """
-import threading, torch, torch.distributed as dist
-dist.init_process_group("nccl")
-torch.cuda.set_device(dist.get_rank())
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2).cuda())
-for batch in torch.utils.data.DataLoader(torch.ones(2, 2), num_workers=1):
-    model(batch.cuda()).sum().backward()
-    torch.optim.Adam(model.parameters()).step()
-thread = threading.Thread(target=dist.barrier)
-thread.start()
-thread.join()
-print(torch.cuda.device_count(), "simulated GPUs")
-"""
-
 
 def import_all():
     root = Path(gt.__file__).parent
     for path in root.rglob("*.py"):
         parts = path.relative_to(root.parent).with_suffix("").parts
-        if {"emulated", "emulation", "integrations", "fork_server", "__main__", "__init__"}.isdisjoint(parts):
+        if {"emulated", "integrations", "fork_server", "__main__", "__init__"}.isdisjoint(parts):
             importlib.import_module(".".join(parts))
 
 
 def compare(strategies="ddp", **options):
     comparison = gt.compare(task="digits", strategies=strategies, workers=2, steps=2, **options)
     assert all(run["error"] is None and run["efficiency"] for run in comparison.records()), comparison
-
-
-def simulate():
-    Path("train.py").write_text(SCRIPT)
-    has_sandbox = "PRETEND_PLATFORM" not in os.environ  # Seatbelt cannot be pretended
-    gt.simulate("train.py", cluster="dgx-a100", workers=2, sandbox=has_sandbox)
 
 
 def attach():
@@ -67,7 +47,6 @@ FEATURES = {
     "host_gpu": use_host_gpu,
     "predict": lambda: gt.predict(task="digits", strategies="ddp", workers=2, cluster="ethernet-1g"),
     "plan": lambda: gt.plan(task="digits", workers=2, cluster="ethernet-1g"),
-    "simulate": simulate,
     "compare": lambda: compare(cluster="ethernet-1g", jobs=1),
     "parallel_compare": lambda: compare(cluster="ethernet-1g", jobs=2),
     "real": lambda: compare("ddp,local_sgd,switchml,pipeline", engine="real", out="runs"),

@@ -19,7 +19,7 @@ def main(folder: Path, orphan: bool) -> None:
     children = [ChildProcessSpec(1, {}, dumps(partial(programs.sleep, 60.0, str(folder / "ready"))))]
     if orphan:
         children.append(ChildProcessSpec(0, {}, dumps(partial(programs.spawn_orphan, str(folder / "pid")))))
-    supervisor.run_children(network, children, [1, 2], 5.0)
+    supervisor.run_children(network, children, 5.0)
 
 
 if __name__ == "__main__":

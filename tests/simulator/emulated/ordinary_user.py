@@ -21,7 +21,7 @@ def main(folder: Path) -> None:
     network = supervisor.get_network(plan)
     rate, _ = measure_stream(supervisor, network, 0, 1, 2_000_000, folder, 2.5e6)
     who = folder / "who.json"
-    supervisor.run_children(network, [ChildProcessSpec(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
+    supervisor.run_children(network, [ChildProcessSpec(1, {}, dumps(partial(programs.whoami, str(who))))], 5.0)
     supervisor.close()
     report = {"privilege": supervisor.privilege, "rate": rate, "delay_method": network.info.delay_method}
     print(json.dumps(report | json.loads(who.read_text())))

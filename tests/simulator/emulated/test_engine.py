@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -9,7 +10,6 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from geartrain.user_scripts.real.emulation import emulate_script
 
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.simulator.cluster import InjectedFault, LinkSpec, NodeOverride, ServicePlacement, Star, TwoLevelTopology
@@ -190,12 +190,9 @@ def test_ctrl_c_returns_partial_record(target):
     assert live_resources() == before
 
 
-def test_a_script_sees_a_node_per_namespace(capfd):
-    script = Path(__file__).with_name("emulated_script.py")
-    record = emulate_script(script, ["x"], cluster=STAR, ranks=2)
-    out, _ = capfd.readouterr()
-    assert sorted(out.splitlines()) == ["[0] x node-0 0 0 1.0", "[1] x node-1 0 1 1.0"]
-    assert [op.kind for op in record.logs[0].ops] == ["all_reduce"]
+def test_each_namespace_is_a_node_and_prints_to_the_callers_output(capfd):
+    run(lambda ctx: print(socket.gethostname(), os.environ["LOCAL_RANK"], os.environ["GROUP_RANK"]))
+    assert sorted(capfd.readouterr().out.splitlines()) == ["node-0 0 0", "node-1 0 1"]
 
 
 def test_eight_nodes_run_again_on_a_cached_network():

@@ -68,7 +68,7 @@ def measure_stream_once(supervisor, network, source, target, size, folder):
         ChildProcessSpec(host, {}, dumps(partial(programs.receive, address, size, result))),
         ChildProcessSpec(network.plan.host_by_rank[source], {}, dumps(partial(programs.send, address, size, result))),
     ]
-    ended, interrupted = supervisor.run_children(network, children, [1, 2], 5.0)
+    ended, interrupted = supervisor.run_children(network, children, 5.0)
     assert (ended.failed, interrupted) == ({}, None)
     return json.loads(Path(result).read_text()), ended.link_traffic
 

@@ -17,7 +17,6 @@ from geartrain.simulator.prediction.error_range import (
     error_range,
     load_error_widths,
     weigh_error_causes,
-    weigh_script_error_causes,
 )
 from tests.simulator.prediction.toy_setup import (
     cluster,
@@ -184,21 +183,3 @@ def test_each_cause_has_its_own_weight(run, step, changed):
     spec = make_spec(**{"cluster": gpus(), "framework": "transformers", **run})
     weights = weigh_error_causes(spec, **{"launch": 0.5, "exposed": 0.25, "hidden": 0.125, "offloads": False, **step})
     assert weights == {**NO_CAUSES, "typical": 1.0, "host": 0.5, "communication": 0.25, **changed}
-
-
-@pytest.mark.parametrize(
-    ("changes", "changed"),
-    [
-        ({}, {}),
-        ({"cluster": cluster()}, {"borrowed_gpu": 1.0}),
-        ({"cluster": gpus("PCIe")}, {"pcie": 0.75}),
-        ({"cluster": gpus("PCIe"), "communication": 1.5}, {"pcie": 1.0}),
-        ({"cluster": gpus("PCIe"), "num_workers": 1}, {}),
-        ({"offloads": True}, {"offload": 1.0}),
-        ({"has_experts": True}, {"experts": 1.0}),
-    ],
-)
-def test_script_has_the_same_causes_and_an_unmeasured_framework(changes, changed):
-    script = {"cluster": gpus(), "num_workers": 2, "offloads": False, "has_experts": False, "communication": 0.75}
-    weights = weigh_script_error_causes(host=0.5, exposed=0.25, **{**script, **changes})
-    assert weights == {**NO_CAUSES, "typical": 1.0, "framework": 1.0, "host": 0.5, "communication": 0.25, **changed}

@@ -207,15 +207,6 @@ def poll_work(ctx: Context) -> None:
         pass
 
 
-def poll_store(ctx: Context) -> None:
-    store = dist.distributed_c10d._get_default_store()
-    if ctx.rank == 1:
-        ctx.clock.sleep(1.0)
-    store.add("there", 1)
-    while store.add("there", 0) < 2:
-        pass
-
-
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize(
     "looks",
@@ -224,7 +215,6 @@ def poll_store(ctx: Context) -> None:
         poll_queue,
         poll_with_zero_sleep,
         poll_work,
-        poll_store,
     ],
 )
 def test_busy_poll_observes_event(looks):

@@ -1,5 +1,6 @@
 """Tests that failed simulations end quickly, explain the cause and restore the process state."""
 
+import inspect
 import logging
 import os
 import random
@@ -8,29 +9,24 @@ import sys
 import threading
 import time
 import warnings
+from datetime import timedelta
 
 import numpy as np
 import pytest
 import torch
-from geartrain.user_scripts.command.launch import Launch
-from geartrain.user_scripts.ranks import processes
-from geartrain.user_scripts.ranks.run import simulate_script
+import torch.distributed as dist
 
+import geartrain as gt
 from geartrain.common.errors import CollectiveMismatch, DeadlockError, RankFailed
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.models import ConstantCompute
 from geartrain.simulator.simulated.discrete_event import scheduler
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.strategies import parse
 from geartrain.training.trace.rank_log import RunRecord
 from tests.raising import raises_with
 
 pytestmark = pytest.mark.timeout(60)
-
-PREAMBLE = """
-import sys, time, torch, torch.distributed as dist
-dist.init_process_group("gloo")
-rank, size = dist.get_rank(), dist.get_world_size()
-x = torch.ones(4)
-"""
 
 
 def process_state() -> dict[str, object]:
@@ -63,180 +59,276 @@ def left_behind():
         assert after[name] == value, name
 
 
-def line_of(text: str, fragment: str) -> int:
-    return next(number for number, line in enumerate(text.splitlines(), 1) if fragment in line)
+def simulate(program, workers=2, **options):
+    """Run `program(ctx, x)` on each rank, where `x` is a tensor of four ones."""
+    engine = SimulatedEngine(**options)
+    return engine.run(lambda ctx: program(ctx, torch.ones(4)), load_cluster("ethernet-10g"), workers=workers)
 
 
-LOOP_PREAMBLE = f"{PREAMBLE}for step in range(5):\n"
+def location_of(program, fragment):
+    lines, first = inspect.getsourcelines(program)
+    number = next(number for number, line in enumerate(lines, first) if fragment in line)
+    return f"{__file__}:{number} in "
 
-CYCLE = f"{PREAMBLE}dist.recv(x, src=(rank - 1) % size)\ndist.send(x, dst=(rank + 1) % size)\n"
-SKIPPED_LAST = f"{LOOP_PREAMBLE}    if rank != 1 or step != 4:\n        dist.all_reduce(x)\ndist.recv(x)\n"
-EARLY_EXIT = f"{PREAMBLE}dist.barrier()\nif rank == 2:\n    sys.exit()\ndist.all_reduce(x)\n"
-LONE_SEND = f"{PREAMBLE}if rank == 0:\n    dist.send(x, dst=1, tag=3)\nif rank == 1:\n    dist.recv(x, src=0, tag=4)\n"
-ROUNDS = f"{LOOP_PREAMBLE}    if rank != 1 or step != 3:\n        dist.all_reduce(x)\n    dist.barrier()\n"
-EXTRA = f"{LOOP_PREAMBLE}    if rank == 2 and step == 3:\n        dist.broadcast(x, 0)\n    dist.barrier()\n"
-SHAPE = f"{PREAMBLE}x = torch.ones(4 - (rank == 2))\ndist.all_reduce(x)\n"
-DTYPE = f"{PREAMBLE}x = x if rank else x.int()\ndist.all_reduce(x)\n"
-HALF = f"{PREAMBLE}if rank == 2:\n    time.sleep(1)\ndist.all_reduce(x.half() if rank == 2 else x)\n"
-OPERATION = f"{PREAMBLE}dist.all_reduce(x, dist.ReduceOp.SUM if rank else dist.ReduceOp.MAX)\n"
-ROOT = f"{PREAMBLE}dist.broadcast(x, src=0 if rank else 1)\n"
-ORDER = f"{PREAMBLE}dist.all_reduce(x)\nif rank:\n    dist.barrier()\nelse:\n    dist.reduce(x, 0)\n"
-MESSAGE = f"{PREAMBLE}if rank == 0:\n    dist.send(x, dst=1)\nif rank == 1:\n    dist.recv(torch.ones(3), src=0)\n"
-SPLIT_SIZES = f"""{PREAMBLE}
-gives = [torch.ones(1 + (rank == 1)) for _ in range(3)]
-dist.all_to_all([torch.ones(1) for _ in range(3)], gives)
-"""
-RAISES = f"{PREAMBLE}def inner():\n    raise ValueError('bad number')\nif rank == 1:\n    inner()\ndist.barrier()\n"
-STATUS = f"{PREAMBLE}dist.all_reduce(x)\nif rank == 1:\n    sys.exit(3)\ndist.barrier()\n"
+
+def receive_cycle(ctx, x):
+    dist.recv(x, src=(ctx.rank - 1) % 3)
+    dist.send(x, dst=(ctx.rank + 1) % 3)
+
+
+def skip_last_all_reduce(ctx, x):
+    for step in range(5):
+        if ctx.rank != 1 or step != 4:
+            dist.all_reduce(x)
+    dist.recv(x)
+
+
+def return_early(ctx, x):
+    dist.barrier()
+    if ctx.rank != 2:
+        dist.all_reduce(x)
+
+
+def different_tags(ctx, x):
+    if ctx.rank == 0:
+        dist.send(x, dst=1, tag=3)
+    if ctx.rank == 1:
+        dist.recv(x, src=0, tag=4)
+
+
+def skip_one_all_reduce(ctx, x):
+    for step in range(5):
+        if ctx.rank != 1 or step != 3:
+            dist.all_reduce(x)
+        dist.barrier()
+
+
+def extra_broadcast(ctx, x):
+    for step in range(5):
+        if ctx.rank == 2 and step == 3:
+            dist.broadcast(x, 0)
+        dist.barrier()
+
+
+def different_shapes(ctx, x):
+    dist.all_reduce(x[:3] if ctx.rank == 2 else x)
+
+
+def different_dtypes(ctx, x):
+    dist.all_reduce(x if ctx.rank else x.int())
+
+
+def late_half_precision(ctx, x):
+    if ctx.rank == 2:
+        ctx.clock.sleep(1)
+        x = x.half()
+    dist.all_reduce(x)
+
+
+def different_reductions(ctx, x):
+    dist.all_reduce(x, dist.ReduceOp.SUM if ctx.rank else dist.ReduceOp.MAX)
+
+
+def different_roots(ctx, x):
+    dist.broadcast(x, src=0 if ctx.rank else 1)
+
+
+def different_collectives(ctx, x):
+    dist.all_reduce(x)
+    if ctx.rank:
+        dist.barrier()
+    else:
+        dist.reduce(x, 0)
+
+
+def short_buffer(ctx, x):
+    if ctx.rank == 0:
+        dist.send(x, dst=1)
+    if ctx.rank == 1:
+        dist.recv(x[:3], src=0)
+
+
+def different_split_sizes(ctx, x):
+    split = x[:2] if ctx.rank == 1 else x[:1]
+    dist.all_to_all([torch.ones(1) for _ in range(3)], [split] * 3)
+
+
+def raise_error(ctx, x):
+    def inner():
+        raise ValueError("bad number")
+
+    if ctx.rank == 1:
+        inner()
+    dist.barrier()
+
+
+def exit_with_status(ctx, x):
+    dist.all_reduce(x)
+    if ctx.rank == 1:
+        sys.exit(3)
+    dist.barrier()
 
 
 CASES = {
-    "cycle": (CYCLE, DeadlockError, "dist.recv(", ["a cycle of waits: rank 0 -> rank 2 -> rank 1 -> rank 0", "isend"]),
+    "cycle": (
+        receive_cycle,
+        DeadlockError,
+        "dist.recv(",
+        ["a cycle of waits: rank 0 -> rank 2 -> rank 1 -> rank 0", "isend"],
+    ),
     "skipped": (
-        SKIPPED_LAST,
+        skip_last_all_reduce,
         DeadlockError,
         "dist.all_reduce(",
         [
-            "ranks 0, 2  wait in all_reduce #4 of group 0 (16 B), entered by ranks 0, 2, not by rank 1",
+            "ranks 0, 2  wait in all_reduce #4 of group workers (16 B), entered by ranks 0, 2, not by rank 1",
             "rank 1  waits in recv from any rank",
             "rank 1 skipped all_reduce #4",
             "ranks 0, 2 wait in it",
         ],
     ),
     "early": (
-        EARLY_EXIT,
+        return_early,
         RankFailed,
         "dist.all_reduce(x)",
         ["rank 2 ended while others wait for it", "rank 2  has ended"],
     ),
-    "lone send": (LONE_SEND, DeadlockError, "dist.send(", ["tag 3", "tag 4", "no matching recv is posted"]),
-    "rounds": (ROUNDS, CollectiveMismatch, "dist.barrier(", ["collective #6", "rank 1  made the other call"]),
-    "extra": (EXTRA, CollectiveMismatch, "dist.broadcast(", ["collective #3", "rank 2 entered: broadcast"]),
-    "shape": (SHAPE, CollectiveMismatch, "dist.all_reduce(", ["[4 x float32]", "[3 x float32]", "smaller last batch"]),
-    "dtype": (DTYPE, CollectiveMismatch, "dist.all_reduce(", ["float32", "int32", "a different dtype"]),
-    "half": (HALF, CollectiveMismatch, "dist.all_reduce(", ["a different dtype (float16, not float32)", "autocast"]),
-    "operation": (OPERATION, CollectiveMismatch, "dist.all_reduce(", ["op=sum", "op=max", "a different reduction ("]),
-    "root": (ROOT, CollectiveMismatch, "dist.broadcast(", ["root=0", "root=1", "a different root (rank "]),
-    "order": (ORDER, CollectiveMismatch, "dist.reduce(", ["barrier", "reduce op=sum root=0"]),
-    "message": (MESSAGE, CollectiveMismatch, "dist.recv(", ["rank 0 sends 4 x float32", "receives into 3 x float32"]),
+    "lone send": (different_tags, DeadlockError, "dist.send(", ["tag 3", "tag 4", "no matching recv is posted"]),
+    "rounds": (
+        skip_one_all_reduce,
+        CollectiveMismatch,
+        "dist.barrier(",
+        ["collective #6", "rank 1  made the other call"],
+    ),
+    "extra": (extra_broadcast, CollectiveMismatch, "dist.broadcast(", ["collective #3", "rank 2 entered: broadcast"]),
+    "shape": (
+        different_shapes,
+        CollectiveMismatch,
+        "dist.all_reduce(",
+        ["[4 x float32]", "[3 x float32]", "smaller last batch"],
+    ),
+    "dtype": (different_dtypes, CollectiveMismatch, "dist.all_reduce(", ["float32", "int32", "a different dtype"]),
+    "half": (
+        late_half_precision,
+        CollectiveMismatch,
+        "dist.all_reduce(",
+        ["a different dtype (float16, not float32)", "autocast"],
+    ),
+    "operation": (
+        different_reductions,
+        CollectiveMismatch,
+        "dist.all_reduce(",
+        ["op=sum", "op=max", "a different reduction ("],
+    ),
+    "root": (different_roots, CollectiveMismatch, "dist.broadcast(", ["root=0", "root=1", "a different root (rank "]),
+    "order": (different_collectives, CollectiveMismatch, "dist.reduce(", ["barrier", "reduce op=sum root=0"]),
+    "message": (
+        short_buffer,
+        CollectiveMismatch,
+        "dist.recv(",
+        ["rank 0 sends 4 x float32", "receives into 3 x float32"],
+    ),
     "shares": (
-        SPLIT_SIZES,
+        different_split_sizes,
         CollectiveMismatch,
         "dist.all_to_all(",
         ["rank 1 sends 2 elements to rank 0", "which expects 1"],
     ),
-    "raises": (RAISES, RankFailed, "raise ValueError", ["rank 1 raised ValueError: bad number", "in inner"]),
-    "status": (STATUS, RankFailed, "", ["rank 1 exited early, with exit status 3"]),
+    "raises": (raise_error, RankFailed, "raise ValueError", ["rank 1 raised ValueError: bad number", "in inner"]),
+    "status": (exit_with_status, RankFailed, "", ["rank 1 (worker) exited early, with exit status 3"]),
 }
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(("text", "kind", "at", "fragments"), CASES.values(), ids=CASES)
-def test_message_names_ranks_lines_and_cause(text, kind, at, fragments, simulate, tmp_path):
+@pytest.mark.parametrize(("program", "kind", "at", "fragments"), CASES.values(), ids=CASES)
+def test_message_names_ranks_lines_and_cause(program, kind, at, fragments):
     with pytest.raises(kind) as caught:
-        simulate(text, ranks=3)
+        simulate(program, workers=3)
     message = str(caught.value)
     for word in fragments:
         assert word in message, message
     if at:
-        assert f"{tmp_path}/script.py:{line_of(text, at)} in " in message, message
+        assert location_of(program, at) in message, message
     record = caught.value.record
     assert isinstance(record, RunRecord)
     assert record.interrupted == kind.__name__ and len(record.logs) == 3
 
 
-def test_error_of_one_rank_carries_its_cause_and_rank(simulate):
+def test_error_of_one_rank_carries_its_cause_and_rank():
     with pytest.raises(RankFailed) as caught:
-        simulate(RAISES)
-    assert caught.value.__cause__.type_name == "ValueError"
+        simulate(raise_error)
+    assert isinstance(caught.value.__cause__, ValueError)
     assert caught.value.rank == 1
 
 
-def test_wait_timeout_uses_virtual_time(simulate):
-    text = f"""{PREAMBLE}
-from datetime import timedelta
-if rank == 0:
-    work = dist.irecv(x, src=1)
-    try:
-        work.wait(timedelta(seconds=3600))
-    except RuntimeError as error:
-        print("timed out", time.monotonic() > 3600)
+def test_wait_timeout_uses_virtual_time():
+    def program(ctx, x):
+        if ctx.rank == 1:
+            ctx.clock.sleep(7200)
+            return dist.send(x, dst=0)
+        work = dist.irecv(x, src=1)
+        with pytest.raises(TimeoutError):
+            work.wait(timedelta(seconds=3600))
+        timed_out_at = ctx.clock.now()
         work.wait()
-else:
-    time.sleep(7200)
-    dist.send(x, dst=0)
-"""
-    record = simulate(text)
+        return timed_out_at
+
+    record = simulate(program)
+    assert record.results[0] == 3600
     assert record.logs[0].end > 7200 and record.wall < 10
 
 
-@pytest.fixture
-def long_look(monkeypatch):
-    """Make measuring CPU time exceed the busy threshold, as on a host with many processes."""
-    look = processes.os_process_group_cpu_time
-
-    def long_look(groups):
-        until = time.thread_time() + 2 * scheduler.MIN_BUSY_CPU_SECONDS
-        while time.thread_time() < until:
-            pass
-        return look(groups)
-
-    monkeypatch.setattr(processes, "os_process_group_cpu_time", long_look)
-
-
 @pytest.mark.extended
-def test_rank_blocked_outside_simulation_times_out(tmp_path, long_look):
-    text = f"{PREAMBLE}import threading\ngate = threading.Event()\nif rank == 1:\n    gate.wait(60)\ndist.barrier()\n"
-    (tmp_path / "script.py").write_text(text)
+def test_rank_blocked_outside_simulation_times_out():
+    def program(ctx, x):
+        while ctx.rank == 1:
+            time.sleep(0.5)
+        dist.barrier()
+
     with raises_with(RankFailed, match="no progress", rank=1) as caught:
-        simulate_script(Launch(str(tmp_path / "script.py"), (), ranks=2, timeout=2), (), load_cluster("ethernet-1g"), 2)
-    assert f"script.py:{line_of(text, 'gate.wait')} in" in str(caught.value)
+        simulate(program, timeout=2)
+    assert location_of(program, "time.sleep") in str(caught.value)
 
 
-@pytest.mark.extended
-def test_deadlock_is_detected_despite_idle_threads(simulate, monkeypatch, long_look):
-    monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
-    thread = "import threading\nthreading.Thread(target=threading.Event().wait, args=(60,), daemon=True).start()\n"
-    with raises_with(RankFailed, match="ended while", rank=1):
-        simulate(f"{PREAMBLE}{thread}if rank == 0:\n    dist.barrier()\n")
+def test_strategy_waiting_for_exited_rank_raises():
+    def program(ctx, x):
+        model = torch.nn.Linear(4, 2)
+        with gt.attach(parse("dear"), model, torch.optim.SGD(model.parameters()), ctx) as optimizer:
+            for _ in range(3 - ctx.rank):
+                model(x).sum().backward()
+                optimizer.step()
 
-
-@pytest.mark.extended
-def test_strategy_waiting_for_exited_rank_raises(simulate, monkeypatch):
-    monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
-    text = """
-import torch, geartrain
-from geartrain.strategies import parse
-ctx = geartrain.init()
-model = torch.nn.Linear(2, 2)
-with geartrain.attach(parse("dear"), model, torch.optim.SGD(model.parameters()), ctx) as optimizer:
-    for step in range(3 - ctx.rank):
-        model(torch.ones(1, 2)).sum().backward()
-        optimizer.step()
-"""
     with raises_with(RankFailed, match="ended while", rank=1) as caught:
-        simulate(text)
-    assert str(processes.__file__).partition("engines")[0] not in str(caught.value), "it names the user's lines alone"
+        simulate(program)
+    assert "geartrain/simulator" not in str(caught.value)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("compute", [ConstantCompute(1e-6), None])
-@pytest.mark.parametrize("body", ["dist.all_reduce(x)", "x.add_(1)"])
-def test_keyboard_interrupt_returns_partial_record(body, compute, simulate, monkeypatch):
+@pytest.mark.parametrize("operation", [dist.all_reduce, torch.neg_])
+def test_keyboard_interrupt_returns_partial_record(operation, compute, monkeypatch):
     def interrupt(self) -> None:
         time.sleep(0.5)
         raise KeyboardInterrupt
 
+    def program(ctx, x):
+        while True:
+            operation(x)
+
     monkeypatch.setattr(scheduler.Scheduler, "_wait_until_finished", interrupt)
-    record = simulate(f"{PREAMBLE}while True:\n    {body}\n", compute=compute)
+    record = simulate(program, compute=compute)
     assert record.interrupted and "keyboard" in record.interrupted
     assert len(record.logs) == 2
 
 
-@pytest.mark.extended
-def test_deadlock_report_for_many_ranks_is_short(simulate):
+def test_deadlock_report_for_many_ranks_is_short():
+    def program(ctx, x):
+        if ctx.rank == 0:
+            dist.recv(x)
+        else:
+            dist.barrier()
+
     with pytest.raises(DeadlockError) as caught:
-        simulate(f"{PREAMBLE}if rank:\n    dist.barrier()\nelse:\n    dist.recv(x)\n", ranks=40)
+        simulate(program, workers=40)
     message = str(caught.value)
     assert "ranks 1-39  wait in barrier #0" in message
     assert len(message.splitlines()) < 12

@@ -74,7 +74,7 @@ def test_late_node_is_refused_by_a_strategy_that_cannot_add_workers(text):
 def test_comparison_reports_the_run_that_a_fault_ended_and_does_not_rank_it():
     cluster = faulty_cluster(InjectedFault(at=time_into_run("dpsgd", 0.9), node=1, action="dies for 5 s"))
     comparison = gt.compare(
-        CurveFitTask(), strategies=["dpsgd", "ddp"], cluster=cluster, workers=3, steps=2 * STEPS, batch=12, jobs=1
+        task=CurveFitTask(), strategies=["dpsgd", "ddp"], cluster=cluster, workers=3, steps=2 * STEPS, batch=12, jobs=1
     )
     ended, survived = comparison.results
     assert 0 < ended.steps < survived.steps == 2 * STEPS

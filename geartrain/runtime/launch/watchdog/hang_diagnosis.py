@@ -33,7 +33,7 @@ def diagnose_hang(beats: Sequence[Heartbeat], roles: Sequence[str], timeout: flo
         message = (
             f"no rank has made progress for {timeout:g} s\n{ranks}\n"
             "  likely:  a rank skipped a collective, the ranks made their calls in different orders, or they wait in "
-            f"a cycle; `geartrain simulate` runs the same program and names the call\n{timeout_advice()}"
+            f"a cycle; the simulated engine can identify the call\n{timeout_advice()}"
         )
         return HangDiagnosis(None, message)
     if beats[rank].state == "finished":

@@ -15,26 +15,19 @@ import contextlib
 import ctypes
 import heapq
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakMethod
 
 from geartrain.common.errors import GeartrainError
-from geartrain.common.progress import note_progress, progress_count
-from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.common.progress import progress_count
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT, POLL_SECONDS, Deadline
 from geartrain.simulator.simulated.discrete_event.network import FluidNetwork
 
 if TYPE_CHECKING:
     from geartrain.simulator.simulated.tape import RankTape
 
-EXTERNAL_THREAD_TIMEOUT = 5.0
-"""Wall-clock seconds to wait for input from idle, unsimulated threads before reporting a deadlock (heuristic)."""
-EXTERNAL_POLL_INTERVAL = 0.1
-"""Wall-clock seconds between polls for threads outside the simulation (heuristic)."""
-MIN_BUSY_CPU_SECONDS = 0.01
-"""CPU seconds that distinguish a busy rank from a blocked one, even on a loaded host (heuristic)."""
 FAILED_POLL_SECONDS = 1e-6
 """Virtual seconds that it takes to poll an unfinished operation, so that polling loops advance time (heuristic)."""
 POLLS_BEFORE_CLOCK_SKIP = 64
@@ -62,10 +55,6 @@ class SimulationStopped(BaseException):
     """Raised in simulated threads to unwind them when the run ends. User code must not catch it."""
 
 
-class WaitAbandoned(BaseException):
-    """Raised in a thread that would wait forever, if the scheduler `abandons_waits`."""
-
-
 class ThreadSwitchListener(Protocol):
     """Receives a callback on every thread switch, in order to swap per-rank state."""
 
@@ -81,13 +70,12 @@ class SimEvent:
     full garbage collection, which in a large run may be hundreds of steps away.
     """
 
-    __slots__ = ("callbacks", "describe", "done", "error", "time", "waiters")
+    __slots__ = ("describe", "done", "error", "time", "waiters")
 
     def __init__(self, describe: WeakMethod[Callable[[], str]] | str = "an event") -> None:
         self.done = False
         self.time = 0.0
         self.waiters: list[tuple[SimThread, int]] = []
-        self.callbacks: list[Callable[[], None]] = []
         self.error: Exception | None = None
         self.describe = describe
 
@@ -113,12 +101,7 @@ class SimThread:
         host_time: The host clock on a device with asynchronous launches; never ahead of `now`.
         waits_for: The event it is blocked on, or None if it is runnable.
         state: Per-thread data, opaque to the scheduler.
-        on_wake_scheduled: Called with the wake-up time as soon as it is known, so that a process that computes for this
-            thread can resume before the thread is scheduled.
-        get_stack: Returns the call stack of the proxied program at its last request or, when called with True, its
-            current stack. None if this thread runs the program itself.
         calls: Number of calls it has made into the simulator.
-        single_threaded: Whether its program has no other thread that could call into the simulator.
         tape: Receives its actions if the run is recorded.
     """
 
@@ -127,12 +110,10 @@ class SimThread:
         "daemon",
         "ended",
         "error",
-        "get_stack",
         "host_time",
         "lock",
         "name",
         "now",
-        "on_wake_scheduled",
         "os_thread",
         "polls",
         "polls_at_last_read",
@@ -140,7 +121,6 @@ class SimThread:
         "read_time",
         "reads",
         "result",
-        "single_threaded",
         "state",
         "tape",
         "waits_for",
@@ -167,9 +147,6 @@ class SimThread:
         self.result: Any = None
         self.state: Any = None
         self.tape: RankTape | None = None
-        self.on_wake_scheduled: Callable[[float], None] | None = None
-        self.get_stack: Callable[[bool], Sequence[SourceLocation]] | None = None
-        self.single_threaded = True
         self.os_thread: threading.Thread
 
     def __repr__(self) -> str:
@@ -205,9 +182,6 @@ class Scheduler:
         self.running: SimThread | None = None
         self.failure: BaseException | None = None
         self.stopping = False
-        self.abandons_waits = False
-        """Whether a deadlock is expected, because a rank was ended from outside."""
-        self._abandoned: set[SimThread] = set()
         self.switches = 0
         self.depends_on_timing = False
         """Set by every call through which a program could learn the time, or which of two events came first."""
@@ -215,17 +189,10 @@ class Scheduler:
         """Wall-clock seconds without progress after which the run fails."""
         self.describe_threads: Callable[[], str] = lambda: ""
         """Returns lines that say where each thread is."""
-        self.external_cpu_time: Callable[[], float] = lambda: 0.0
-        """Returns the CPU seconds used by proxied programs, which take their steps without calling the scheduler."""
-        self.poll_external: Callable[[float], bool] | None = None
-        """Waits up to the given wall-clock seconds for a new external thread; returns whether one came."""
-        self.on_shutdown: Callable[[], None] | None = None
-        """Called when the run ends, before its threads are unwound."""
         self._queue: list[tuple[float, int, int, Any, int]] = []
         self._passive_timers: list[tuple[float, int, Callable[[], None]]] = []
         self._next_passive_time = inf
         self._sequence = 0
-        self._external_waiters: list[tuple[SimThread, Callable[[], bool]]] = []
         self._killed: list[SimThread] = []
         self._num_alive = 0
         self._finished = threading.Lock()
@@ -296,8 +263,6 @@ class Scheduler:
         except KeyboardInterrupt as interrupt:
             self.failure = interrupt
         self.stopping = True
-        if self.on_shutdown is not None:
-            self.on_shutdown()
         for thread in [*self.threads, *self._killed]:
             if thread.os_thread.is_alive():
                 self._join_thread(thread)
@@ -307,12 +272,7 @@ class Scheduler:
     def _wait_until_finished(self) -> None:
         """Wait for the run to end, and fail it if the running thread does not call the simulator in time."""
         deadline = Deadline(self.timeout, self.describe_threads)
-        cpu_time = 0.0
         while not self._finished.acquire(timeout=POLL_SECONDS):
-            previous_cpu_time = cpu_time
-            cpu_time = self.external_cpu_time()
-            if cpu_time - previous_cpu_time > 2 * MIN_BUSY_CPU_SECONDS:  # an idle thread adds a tick now and then
-                note_progress()
             calls = sum(thread.calls for thread in list(self.threads))
             if deadline.poll((self.switches, calls, progress_count())):
                 self._abort_with_error(None, self.running)
@@ -407,19 +367,7 @@ class Scheduler:
                 thread.wake_token += 1
                 wake_time = max(self.now, thread.now)
                 self._enqueue_thread(wake_time, thread)
-                if thread.on_wake_scheduled is not None:
-                    thread.on_wake_scheduled(wake_time)
         event.waiters.clear()
-        while event.callbacks:
-            event.callbacks.pop(0)()
-
-    def call_after(self, events: Sequence[SimEvent], callback: Callable[[], None]) -> None:
-        """Call `callback` as soon as all `events` have fired."""
-        for event in events:
-            if not event.done:
-                event.callbacks.append(lambda: self.call_after(events, callback))
-                return
-        callback()
 
     def wait(self, event: SimEvent, deadline: float | None = None) -> bool:
         """Block until `event` fires. Return False, cancelling nothing, if `deadline` passes first.
@@ -446,18 +394,7 @@ class Scheduler:
         self._switch_thread(thread)
         thread.waits_for = None
         thread.wake_token += 1
-        if thread in self._abandoned and not event.done:
-            raise WaitAbandoned
         return event.done
-
-    def _abandon_wait(self) -> bool:
-        """Wake a rank's main thread that waits in vain. Return whether there was one."""
-        for thread in self.threads:
-            if thread.waits_for is not None and not thread.name and thread not in self._abandoned:
-                self._abandoned.add(thread)
-                self._enqueue_thread(max(self.now, thread.now), thread)
-                return True
-        return False
 
     def poll(self, event: SimEvent) -> bool:
         """Return whether `event` has fired. A failed poll takes time, so that busy loops make progress."""
@@ -535,40 +472,6 @@ class Scheduler:
                     next_time = min(next_time, when)
         return next_time, pollers
 
-    # --- external events ---
-
-    def wait_for_external_event(self, is_ready: Callable[[], bool]) -> None:
-        """Block the calling thread on a condition outside the simulation while other threads run."""
-        self.depends_on_timing = True
-        thread = self.current_thread()
-        self._external_waiters.append((thread, is_ready))
-        self._switch_thread(thread)
-
-    def _wake_external_waiters(self) -> None:
-        """Wake the simulated threads whose awaited condition outside the simulation has become true."""
-        for entry in [entry for entry in self._external_waiters if entry[1]()]:
-            self._external_waiters.remove(entry)
-            self._enqueue_thread(max(self.now, entry[0].now), entry[0])
-
-    def _wait_for_external_input(self) -> bool:
-        """Wait in real time for external input when no event is pending. Return False on timeout."""
-        if not self._external_waiters and all(thread.single_threaded for thread in self.threads):
-            return False
-        cpu_time = self.external_cpu_time()
-        idle_seconds = 0.0
-        while idle_seconds < EXTERNAL_THREAD_TIMEOUT and not self.stopping:
-            if self.poll_external is not None and self.poll_external(EXTERNAL_POLL_INTERVAL):
-                return True
-            self._wake_external_waiters()
-            if self._queue:
-                return True
-            now = self.external_cpu_time()
-            idle_seconds += EXTERNAL_POLL_INTERVAL
-            if now - cpu_time >= MIN_BUSY_CPU_SECONDS:
-                cpu_time = now
-                idle_seconds = 0.0
-        return False
-
     # --- thread switching ---
 
     def _enqueue_thread(self, when: float, thread: SimThread) -> None:
@@ -580,8 +483,6 @@ class Scheduler:
         queue = self._queue
         network = self.network
         while True:
-            if self._external_waiters:
-                self._wake_external_waiters()
             if self.stopping:
                 return None
             when = queue[0][0] if queue else inf
@@ -599,8 +500,6 @@ class Scheduler:
                     network.advance(transfer)
                     continue
             if not queue:
-                if (self.abandons_waits and self._abandon_wait()) or self._wait_for_external_input():
-                    continue
                 self._abort_with_error(None, None)
                 return None
             when, _, _, item, token = heapq.heappop(queue)

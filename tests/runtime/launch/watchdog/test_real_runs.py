@@ -1,16 +1,17 @@
 """Tests that the watchdog diagnoses hung real runs and tolerates slow ranks."""
 
 import os
+import runpy
 import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from geartrain.user_scripts.real.launch import launch_script
 
 from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.common.progress import note_progress
@@ -32,12 +33,6 @@ def run(main, services=0, timeout=TIMEOUT) -> RunRecord:
     return RealEngine(timeout=timeout).run(main, load_cluster("ethernet-1g"), workers=2, services=placements)
 
 
-def script(tmp_path, text, **options):
-    path = tmp_path / "script.py"
-    path.write_text(f"import sys, torch, torch.distributed as dist\n{text}", encoding="utf-8")
-    return launch_script(path, ranks=2, timeout=TIMEOUT, **options)
-
-
 @pytest.mark.extended
 def test_a_rank_that_returns_early_is_named():
     with raises_with(RankFailed, match="ended while", rank=1) as caught:
@@ -50,20 +45,6 @@ def test_a_rank_that_returns_early_is_named():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "text",
-    [
-        'dist.init_process_group("gloo")\nif dist.get_rank() == 1: sys.exit()\ndist.barrier()\n',
-        'import os\nif os.environ["RANK"] == "1": sys.exit()\ndist.init_process_group("gloo")\n',
-    ],
-    ids=["after the start", "before the start"],
-)
-def test_a_script_that_ends_early_is_named(text, tmp_path):
-    with raises_with(RankFailed, match="ended while", rank=1):
-        script(tmp_path, text)
-
-
-@pytest.mark.extended
 def test_receive_cycle_raises_deadlock_error():
     with pytest.raises(DeadlockError) as caught:
         run(programs.receive_cycle)
@@ -72,33 +53,27 @@ def test_receive_cycle_raises_deadlock_error():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    ("text", "line"),
-    [
-        ("import threading\nlock = threading.Lock()\nlock.acquire()\nlock.acquire()", "lock.acquire()"),
-        ('dist.distributed_c10d._get_default_store().get("never")', "_get_default_store()"),
-    ],
-    ids=["lock", "store"],
-)
-def test_a_script_that_hangs_in_a_call_of_its_own_is_blamed(text, line, tmp_path):
-    start = 'dist.init_process_group("gloo")\nif dist.get_rank() == 0:\n    dist.barrier()\n'
+@pytest.mark.parametrize("call", ["Event().wait()", 'get("never")'])
+def test_a_rank_that_hangs_in_a_call_of_its_own_is_blamed(call):
+    def main(ctx):
+        if ctx.rank == 0:
+            dist.barrier()
+        elif call == "Event().wait()":
+            threading.Event().wait()
+        else:
+            dist.HashStore().get("never")
+
     with raises_with(RankFailed, match="no progress", rank=1) as caught:
-        script(tmp_path, f"{start}{text}\n")
-    assert "rank 0 (worker)  waits in barrier" in str(caught.value) and line in str(caught.value)
-
-
-@pytest.mark.extended
-def test_thread_blocking_exit_is_detected(tmp_path):
-    text = 'import os, queue, threading\nif os.environ["RANK"] == "1":\n'
-    with raises_with(RankFailed, match="(?s)no progress.*rank 0 .*has ended", rank=1):
-        script(tmp_path, f"{text}    threading.Thread(target=queue.Queue().get).start()\n")
+        run(main)
+    assert "rank 0 (worker)  waits in barrier" in str(caught.value) and call in str(caught.value)
 
 
 @pytest.mark.extended
 def test_long_unicode_source_line_is_truncated(tmp_path):
-    text = f'dist.init_process_group("gloo")\ndist.recv(torch.ones(1), 1 - dist.get_rank())  # {"等待其他进程" * 500}\n'
+    path = tmp_path / "long_line.py"
+    path.write_text(f"dist.recv(torch.ones(1), 1 - dist.get_rank())  # {'等待其他进程' * 500}\n", encoding="utf-8")
     with pytest.raises(DeadlockError, match="等待其他进程") as caught:
-        script(tmp_path, text)
+        run(lambda ctx: runpy.run_path(str(path), {"dist": dist, "torch": torch}))
     assert len(str(caught.value)) < 2000
 
 
