@@ -58,7 +58,7 @@ def test_any_cluster_file_path_can_be_set():
         ("topology.link.bandwith", 1.0, "'topology.link.bandwidth'"),
         ("nodes[3].device.memory", 1, "no key"),
         ("links.bandwidth", 0.0, "above zero"),
-        ("links.bandwidth", "fast", "is a number"),
+        ("links.bandwidth", "fast", "must be a number"),
         ("intra_node.bandwidth", 1e9, "have no intra-node links"),
         ("core.oversubscription", 2.0, "has no core"),
         ("topology.link.bandwidth", 0.0, "unreachable"),
