@@ -32,7 +32,7 @@ class StepClock:
     def __init__(self, folder: Path, steps: int) -> None:
         self._folder = folder
         self._steps = steps
-        self._caller = os.getpid()  # whose trial run does not count
+        self._caller = os.getpid()  # whose preflight check does not count
         self._ends: list[float] = []
         self._pauses: list[float] = []
 
