@@ -4,6 +4,7 @@ The public names are listed in `__init__.pyi` and imported on first use, so `imp
 """
 
 import ast
+import importlib
 import os
 import sys
 import types
@@ -34,6 +35,10 @@ class _Package(types.ModuleType):
         if name in __all__ and isinstance(value, types.ModuleType):
             return
         super().__setattr__(name, value)
+
+    def __reduce__(self) -> tuple[object, tuple[str]]:
+        # cloudpickle handles only plain modules, and the functions that it sends to workers may refer to this one.
+        return importlib.import_module, (self.__name__,)
 
 
 __getattr__, __dir__, __all__ = lazy_loader.attach(__name__, submod_attrs=_public_names_by_module())

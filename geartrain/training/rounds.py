@@ -11,7 +11,6 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -217,9 +216,10 @@ class Rounds:
             return "when the cluster's nodes die, leave or join"
         return None
 
-    def skipping(self) -> AbstractContextManager[None]:
-        """Return the context of a step that this worker sits out. One that is no member spends no time on it."""
-        return nullcontext() if self._roster is None or self._roster.is_member else untimed()
+    @property
+    def is_member(self) -> bool:
+        """Whether this worker takes part in the current round's exchange."""
+        return self._roster is None or self._roster.is_member
 
     def _draw_cohort(self) -> None:
         plan = self.plan

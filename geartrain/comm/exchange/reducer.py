@@ -173,6 +173,7 @@ class Reducer:
                 flat.div_(applied_weight)
             return
         if self._sum_algorithm is not None:
+            weight *= members.host_share
             if weight == 0:
                 flat.fill_(-0.0)  # see `Reduction.clear`
             elif weight != applied_weight:

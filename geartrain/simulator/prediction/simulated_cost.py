@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -139,6 +140,7 @@ class _MetaTrainingProgram:
 
     def _train(self, ctx: Context, footprint: AllocationTracker | None = None) -> int:
         from geartrain.training.core.buckets import trainable_parameters
+        from geartrain.training.core.compute_accounting import untimed
         from geartrain.training.core.worker import Service
         from geartrain.training.rounds import Rounds, plan_clients
         from geartrain.training.trainer import Trainer, make_worker_batches
@@ -167,7 +169,7 @@ class _MetaTrainingProgram:
                 if rounds.begin_step(step):
                     samples = worker.step(batches).samples
                 else:
-                    with rounds.skipping():
+                    with nullcontext() if rounds.is_member else untimed():
                         worker.skip_step()
                 rounds.end_step()
                 ctx.mark_step(step, "end", samples=samples)

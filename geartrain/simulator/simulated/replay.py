@@ -40,9 +40,10 @@ from geartrain.training.core.compute_accounting import OpCostSequence, add_simul
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME, REQUEST_LOG_NAME, CoordinationMessage, LoopEvent
 from geartrain.training.early_stopping import EarlyStoppingMonitor, FirstStepBegan, ModelEvaluated
+from geartrain.training.loop_clock import paused_time_values
 from geartrain.training.requests import RequestSchedule, StepRequest
 from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.trainer import Trainer, WorkerResult, paused_time_values
+from geartrain.training.trainer import Trainer, WorkerResult
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,7 +111,7 @@ class ReplayedLoop:
 
 
 class TapePlayer:
-    """Repeats one rank's actions with meta tensors, and keeps its training time as `_WorkerLoop` does."""
+    """Repeats one rank's actions with meta tensors, and keeps its training time as `LoopClock` does."""
 
     def __init__(self, ctx: Context, simulation: SimulationState) -> None:
         self._ctx = ctx

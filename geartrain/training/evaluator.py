@@ -1,0 +1,157 @@
+"""The periodic and the final evaluation of a run, and the check of its targets."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torch import Tensor, nn
+
+from geartrain.common.errors import TaskError
+from geartrain.training.checkpoint.final_model import write_unsharded_weights
+from geartrain.training.core.compute_accounting import force_op_timing, untimed
+from geartrain.training.core.context import Context
+from geartrain.training.core.protocols import (
+    EvaluatesAcrossWorkers,
+)
+from geartrain.training.core.worker import Worker
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.loop_clock import LoopClock
+from geartrain.training.plateau import PlateauSchedule
+from geartrain.training.reporting import StepReporter
+from geartrain.training.run_model import RunModel
+from geartrain.training.task.evaluation import evaluate_metrics, with_loss
+
+if TYPE_CHECKING:
+    from geartrain.training.trainer import Trainer
+
+
+class Evaluator:
+    """One worker's part in evaluating the run's model. All workers call each method at the same step.
+
+    Attributes:
+        warnings: Problems of the final evaluation.
+    """
+
+    def __init__(
+        self,
+        trainer: Trainer,
+        ctx: Context,
+        worker: Worker,
+        run_model: RunModel,
+        reporter: StepReporter,
+        clock: LoopClock,
+        plateau: PlateauSchedule | None,
+    ) -> None:
+        self._trainer = trainer
+        self._ctx = ctx
+        self._worker = worker
+        self._run_model = run_model
+        self._reporter = reporter
+        self._monitor = reporter.monitor
+        self._clock = clock
+        self._plateau = plateau
+        self._targets = trainer.targets or StoppingTargets()
+        self.warnings: list[str] = []
+
+    def evaluate(self, step: int) -> None:
+        """Evaluate the run's model on one worker and share the metrics.
+
+        Outside simulation, the other workers pause too, so that waiting for it does not inflate their step times.
+        """
+        with self._clock.evaluating():
+            self._evaluate(step)
+
+    def _evaluate(self, step: int) -> None:
+        if self._clock.is_real or self._plateau:
+            self._worker.pause()
+        self._worker.apply_pending_updates()
+        # A race to a target evaluates often, and needs only the run's model.
+        compares_replicas = not self._targets.can_stop_early
+        has_model = self._run_model.prepare_periodic_evaluation(step + 1, compares_replicas=compares_replicas)
+        if self._clock.is_real:
+            self._reporter.wait_for_evaluation(step)
+
+        metrics = None
+        evaluates = self._reporter.is_leader()
+        if self._run_model.last_worker_evaluates:
+            evaluates = has_model
+            self._clock.note_variable_evaluator()
+        if evaluates and self._monitor.last_evaluated_step < step:
+            with untimed(), self._run_model.evaluation_model() as model:
+                metrics = self._compute_metrics(model)
+                timestamp = self._clock.evaluation_time()
+                crossing = self._crossing(metrics)
+                if crossing is not None and self._monitor.reached is None:
+                    self._save_target_weights(model)
+            self._reporter.post_evaluation(step, metrics, crossing, timestamp)
+        # An extra evaluation of the last step must not count, since the run may be continued from there.
+        if self._plateau and self._targets.evaluates_after(step + 1, self._trainer.strategy.steps_per_period):
+            self._plateau.step(step + 1, metrics)
+
+    def _save_target_weights(self, model: nn.Module) -> None:
+        folder = self._trainer.target_weights_folder
+        if folder is None:
+            return
+        with force_op_timing(False), untimed():  # takes no virtual time, even if evaluation does
+            state_dict = {}
+            for name, value in model.state_dict().items():
+                if isinstance(value, Tensor):
+                    value = value.to("cpu", copy=True)  # reads the weights that `evaluation_model` loads on demand
+                state_dict[name] = value
+            write_unsharded_weights(state_dict, folder)
+
+    def _crossing(self, metrics: dict[str, float]) -> float | None:
+        return self._targets.crossing(self._monitor.last_evaluation, metrics, self._trainer.task.lower_is_better)
+
+    def compare_final_replicas(self, steps: int) -> None:
+        """Evaluate the replicas after `steps` steps, before the strategy merges them."""
+        trainer = self._trainer
+        # A run stops one step after it has met a target. That step of a new round says nothing about the replicas.
+        # All workers must decide alike, but only one knows yet if the evaluation after the last step has met it.
+        has_stopped_early = self._targets.can_stop_early and steps < trainer.steps
+        if trainer.evaluate and (not has_stopped_early or trainer.strategy.steps_per_period == 1):
+            self._run_model.compare_final_replicas(steps)
+
+    def evaluate_final(self, steps: int, end: float) -> dict[str, float]:
+        """Return the final model's metrics on the leader, and none on the other workers.
+
+        Args:
+            end: The training time after the last of the `steps` steps, in seconds.
+        """
+        trainer = self._trainer
+        if not trainer.evaluate:
+            if trainer.targets:
+                self._run_model.wait_for_evaluations()
+                self._reporter.is_leader()  # reads them
+            return {}
+        self._run_model.prepare_evaluation()
+        if not self._reporter.is_leader() or self._ctx.uses_meta_tensors:
+            return {}
+        with untimed(), self._run_model.evaluation_model() as model:
+            self._run_model.evaluate_clients(model)
+            metrics = self._compute_metrics(model)
+            if trainer.evaluate_training_set and not metrics and trainer.task.num_train_samples():
+                try:
+                    metrics = with_loss(trainer.task, model, metrics)
+                except Exception as error:  # nobody asked for this, and the loss may work in training mode only
+                    self.warnings.append(
+                        f"the merged model was not checked, since its loss raised {type(error).__name__} in eval mode; "
+                        "the losses shown are those of the workers' own models"
+                    )
+        if self._targets.can_stop_early and self._monitor.reached is None:
+            # The last chance to meet the targets. The other workers have finished, and need not hear of it.
+            self._reporter.read_start_time()
+            self._monitor.record_evaluation(steps - 1, self._crossing(metrics), end, metrics, is_final=True)
+        return metrics
+
+    def _compute_metrics(self, model: nn.Module) -> dict[str, float]:
+        task = self._trainer.task
+        if isinstance(self._worker, EvaluatesAcrossWorkers) and self._worker.distributed_metrics is not None:
+            metrics = self._worker.distributed_metrics
+        else:
+            metrics = evaluate_metrics(task, model)
+        if self._targets.metric is not None and not metrics:
+            raise TaskError(f"task {task.name!r} has no metric; give a loss as the target")
+        if self._targets.loss is not None or self._trainer.plateau_mode == "min":
+            return with_loss(task, model, metrics)
+        return metrics
