@@ -62,8 +62,8 @@ def attach(
     strategy runs between the ranks that hold the same shard. W is then the number of replicas, and only backward passes
     that reduce gradients count as micro-batches.
 
-    After `init(lighthouse=...)`, the strategy also exchanges with the workers of the other hosts. The loop should then
-    run until `attached(optimizer).step` is its number of steps, because a host that joins skips the earlier ones.
+    After `init(lighthouse=...)`, the strategy also exchanges with the workers of the other nodes. The loop should then
+    run until `attached(optimizer).step` is its number of steps, because a node that joins skips the earlier ones.
     So must a loop whose strategy has `period_seconds`, with which a slow worker skips steps.
 
     Models or optimizers that already communicate, and optimizers that step during backward are rejected. Of the

@@ -22,7 +22,7 @@ from geartrain.training.core.strategy import Strategy
 StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
 
 LEFT_JOB_CHECKPOINT = "left-job.ckpt"
-"""The file in the trainer's `default_root_dir` that a host saves when it has lost its quorum."""
+"""The file in the trainer's `default_root_dir` that a node saves when it has lost its quorum."""
 
 
 class GeartrainStrategy(DDPStrategy):
@@ -30,7 +30,7 @@ class GeartrainStrategy(DDPStrategy):
 
     Processes, devices, samplers and metrics work as with DDP, and the LightningModule needs no changes. Gradient
     accumulation, clipping, schedulers, callbacks and checkpoints are supported. If the strategy has state, it is saved
-    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`. After `geartrain.init(lighthouse=...)`, it trains as one host
+    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`. After `geartrain.init(lighthouse=...)`, it trains as one node
     of that job.
 
     Args:
@@ -77,7 +77,7 @@ class GeartrainStrategy(DDPStrategy):
         schedules = trainer.lr_scheduler_configs
         if script_quorum() is not None and any(schedule.interval != "step" for schedule in schedules):
             raise StrategyError(
-                "with a lighthouse, the epochs of hosts end in different steps, and so would their schedules\n"
+                "with a lighthouse, nodes end their epochs at different steps, so per-epoch schedules would diverge\n"
                 '  give the scheduler "interval": "step"'
             )
         schedulers = [schedule.scheduler for schedule in schedules]
@@ -85,7 +85,7 @@ class GeartrainStrategy(DDPStrategy):
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        return _with_seed_of_host(super().distributed_sampler_kwargs)
+        return _with_seed_of_node(super().distributed_sampler_kwargs)
 
     def block_backward_sync(self) -> AbstractContextManager[None]:
         """Mark the backward passes inside this block as gradient accumulation, so that they do not synchronize."""
@@ -123,7 +123,7 @@ class GeartrainStrategy(DDPStrategy):
             trainer.should_stop = True
 
     def on_exception(self, exception: BaseException) -> None:
-        """Save a checkpoint if this host has left its job, because the quorum is lost or after SIGTERM."""
+        """Save a checkpoint if this node has left its job, because the quorum is lost or after SIGTERM."""
         super().on_exception(exception)
         quorum = script_quorum()
         if quorum is not None and quorum.has_left and self._loop.optimizer is not None:
@@ -202,7 +202,7 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        return _with_seed_of_host(super().distributed_sampler_kwargs)
+        return _with_seed_of_node(super().distributed_sampler_kwargs)
 
     def setup_module(self, module: nn.Module) -> nn.Module:
         """Return the module without a DDP wrapper, because the geartrain strategy does all communication."""
@@ -272,8 +272,8 @@ class _BackwardSyncControl:
             self.accumulating = previous
 
 
-def _with_seed_of_host(sampler_options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a `DistributedSampler`, such that the hosts of a quorum read different samples."""
+def _with_seed_of_node(sampler_options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a `DistributedSampler`, such that the nodes of a quorum read different samples."""
     quorum = script_quorum()
     return sampler_options if quorum is None else {**sampler_options, "seed": quorum.seed}
 

@@ -68,7 +68,7 @@ class TrainingLoopAdapter:
         """
         if len(optimizers) != 1:
             raise StrategyError(
-                f"{self.strategy.name} follows one optimizer, and the model has {len(optimizers)}.\n"
+                f"{self.strategy.name} supports only one optimizer, but the model has {len(optimizers)}.\n"
                 "  train all parameters with one optimizer, in groups if they need options of their own"
             )
         ctx = init()

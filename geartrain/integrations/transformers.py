@@ -20,7 +20,7 @@ class GeartrainTrainer(Trainer):
 
     This is a subclass because the Trainer wraps the model in DDP before any callback runs. To combine it with another
     Trainer subclass, list it first among the bases. If the strategy has state, checkpoints contain a `.geartrain`
-    folder. After `geartrain.init(lighthouse=...)`, it trains as one host of that job.
+    folder. After `geartrain.init(lighthouse=...)`, it trains as one node of that job.
 
     Args:
         strategy: An attachable `Strategy`, or its string form. Other arguments are passed to `Trainer`.
@@ -68,10 +68,10 @@ class GeartrainTrainer(Trainer):
     def _follow_quorum(self, quorum: Quorum) -> None:
         if self.args.load_best_model_at_end:
             raise StrategyError(
-                "with a lighthouse, each host has its own checkpoints, so load_best_model_at_end would give them "
+                "with a lighthouse, each node has its own checkpoints, so load_best_model_at_end would give them "
                 "different models; leave it out"
             )
-        self.args.data_seed = quorum.seed  # or all hosts would read the same samples
+        self.args.data_seed = quorum.seed  # or all nodes would read the same samples
         self.accelerator.dataloader_config.data_seed = quorum.seed
         self.pop_callback(_QuorumCallback)
         self.add_callback(_QuorumCallback(self._loop, quorum))

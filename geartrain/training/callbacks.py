@@ -23,7 +23,7 @@ from geartrain.training.task.definition import Task
 class StepMetrics:
     """The measurements of a logged step, over all workers. A value that is unknown is None.
 
-    Times and rates are means since the previous logged step, without the pauses for evaluations and checkpoints. A
+    Times and throughputs are means since the previous logged step, without pauses for evaluations and checkpoints. A
     simulated run gives them in virtual time.
 
     Attributes:

@@ -268,7 +268,7 @@ class RealTimeAgreement(StepAgreement):
             self._next_boundary = steps + 1
             due: set[RequestKind] = set()
             for scheduled in list(self._schedule.kinds_by_steps):
-                if scheduled <= steps:  # a host that joins a quorum skips steps
+                if scheduled <= steps:  # a node that joins a quorum skips steps
                     due |= self._schedule.kinds_by_steps.pop(scheduled)
             if "reserve" in due:
                 due.remove("reserve")

@@ -1,4 +1,4 @@
-"""Which client a worker runs in each round, and which steps it sits out.
+"""Which client a worker runs in each round, and which steps it skips.
 
 A worker is a process. A client is data, with optional state. A round is one period of the strategy.
 
@@ -80,18 +80,18 @@ def plan_clients(
         )
 
     if (strategy.participation < 1 or strategy.local_epochs is not None) and not strategy.can_skip_steps:
-        raise StrategyError(f"{strategy} has no can_skip_steps, so its workers must train in every step")
+        raise StrategyError(f"{strategy} must set can_skip_steps to support participation or local_epochs")
     cohort_size = num_replicas
     if strategy.participation < 1:
         population = num_clients if residents is None else num_replicas
         cohort_size = max(1, round(strategy.participation * population))
     if cohort_size > num_replicas:
         raise StrategyError(
-            f"{strategy} draws {cohort_size} of {num_clients} clients for a round, and each of the {num_replicas} "
-            f"workers runs one.\n  give {cohort_size} workers, or leave out participation to draw {num_replicas}"
+            f"{strategy} samples {cohort_size} of {num_clients} clients per round, but each of the {num_replicas} "
+            f"workers runs one.\n  give {cohort_size} workers, or leave out participation to sample {num_replicas}"
         )
     if residents is None:
-        strategy.check_separate_rounds(f"{num_clients} clients on {num_replicas} workers")
+        strategy.check_separate_rounds(f"client sampling ({num_clients} clients on {num_replicas} workers)")
     return ClientPlan(
         source=source, num_clients=num_clients, residents=residents, num_replicas=num_replicas, cohort_size=cohort_size
     )
@@ -176,7 +176,7 @@ class Rounds:
                 self._initial_state = self._copy_client_state()
 
     def begin_step(self, step: int) -> bool:
-        """Prepare `step`, and return whether this worker trains in it. If not, it must sit the step out."""
+        """Prepare `step`, and return whether this worker trains in it. If not, it must skip the step."""
         plan = self.plan
         batches = self._batches
         has_rounds = self._is_sampled or plan.residents is None or self._strategy.local_epochs is not None
@@ -266,7 +266,7 @@ class Rounds:
             return copy.deepcopy(self._worker.step_hooks.client_state_dict())
 
     def _own_client_state(self) -> dict[str, Any]:
-        """Return what a worker that is no member must keep, since the shared state clears its residuals."""
+        """Return what a worker that is not a member must keep, since the shared state clears its residuals."""
         assert self._roster is not None, "otherwise all are members"
         return {} if self._roster.is_member else self._copy_client_state()
 
@@ -300,7 +300,7 @@ class Rounds:
     # --- checkpoints ---
 
     def prepare_checkpoint(self) -> None:
-        """Bring the workers that are no members up to date. All workers call this."""
+        """Bring the workers that are not members up to date. All workers call this."""
         if self._roster is None:
             return
         self._worker.state_dict()  # completes the open round, which may change the members

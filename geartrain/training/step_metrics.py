@@ -49,7 +49,7 @@ class StepMeter:
             return
         optimizer.measures_grad_norm = logs and not self._ctx.uses_meta_tensors
         optimizer.last_grad_norm = None
-        if logs and optimizer.parameters:  # the step advances the schedule, so read the rate first
+        if logs and optimizer.parameters:  # the step advances the schedule, so read the learning rate first
             self._learning_rate = float(optimizer.optimizer.param_groups[0]["lr"])
 
     def end_step(self, result: StepResult) -> None:

@@ -68,7 +68,7 @@ def _time_task(ctx: Context, task: Task, num_samples: int) -> float:
 def time_repeatedly(ctx: Context, function: Callable[[], None]) -> float:
     """Return the mean seconds of `function` on this rank, after a warm-up.
 
-    The median would miss the pauses of a host that is throttled, or busy with other work.
+    The median would miss the pauses of a node that is throttled, or busy with other work.
     """
     seconds = _time_once(ctx, function)
     if ctx.control_plane.has_virtual_clock or seconds > _LONG_STEP_SECONDS:

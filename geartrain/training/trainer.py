@@ -154,7 +154,7 @@ class Trainer:
         max_trace_entries: Bounds each rank's log; see `ControlPlane.limit_rank_log`. None keeps all of it in memory.
         averages_replicas: Whether to evaluate the mean of the replicas, or else the leader's own model.
         hint_after: Seconds of waiting for gradients after which to log the strategy's hint; None: never.
-        quorum: The job that these ranks join as one host, if any. `batch` is then that of this host.
+        quorum: The job that these ranks join as one node, if any. `batch` is then that of this node.
 
     Calling it returns a `WorkerResult` on a worker, and None on a service.
 
@@ -190,7 +190,7 @@ class Trainer:
 
     @property
     def data_seed(self) -> int:
-        """The seed of the data order, which differs between the hosts of a quorum."""
+        """The seed of the data order, which differs between the nodes of a quorum."""
         return self.seed if self.quorum is None else self.quorum.seed
 
     def check(self, num_workers: int, seed: int = 0) -> None:

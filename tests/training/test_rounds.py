@@ -193,7 +193,7 @@ def communicating_loss(model, batch):
     ],
 )
 def test_loss_with_collectives_is_refused_if_workers_sit_out(strategy, events):
-    with pytest.raises(TaskError, match="sit out"):
+    with pytest.raises(TaskError, match="skip steps"):
         train(regression(loss=communicating_loss), strategy, 8, events=events)
 
 

@@ -37,9 +37,9 @@ class ScheduledLocalSGD(LocalSGD):
             )
         super().__post_init__()
 
-    def check_separate_rounds(self, reason: str) -> None:
+    def check_separate_rounds(self, feature: str) -> None:
         raise IncompatibleComponents(
-            f"{self.name} has its own schedule of synchronizations, so it does not support {reason}.\n  use local_sgd"
+            f"{self.name} has its own synchronization schedule, and does not support {feature}.\n  use local_sgd"
         )
 
     @property

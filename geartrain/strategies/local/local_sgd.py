@@ -154,7 +154,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
                 f"  give a period of {shortest_period} or more, fewer fragments or a shorter delay"
             )
         if self.participation < 1:
-            self.check_separate_rounds(f"participation={self.participation}")
+            self.check_separate_rounds(f"client sampling (participation={self.participation})")
         if self.local_epochs is not None:
             self.check_separate_rounds(f"local_epochs={self.local_epochs}")
         if self.period_seconds is not None and (self.local_epochs is not None or not self.can_skip_steps):
@@ -175,13 +175,13 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
                 "  give its class, and its learning rate as outer_lr"
             )
 
-    def check_separate_rounds(self, reason: str) -> None:
-        options = (("delay", self.delay_steps, 0), ("fragments", self.fragments, 1), ("warmup", self.warmup, 0))
-        for name, value, required in options:
-            if value != required:
-                raise IncompatibleComponents(
-                    f"{self.name}: training with {reason} requires {name}={required}, got {name}={value}"
-                )
+    def check_separate_rounds(self, feature: str) -> None:
+        if self.delay_steps:
+            raise IncompatibleComponents(f"{self.name}: {feature} requires delay=0, got {self.delay}")
+        if self.fragments != 1:
+            raise IncompatibleComponents(f"{self.name}: {feature} requires fragments=1, got {self.fragments}")
+        if self.warmup:
+            raise IncompatibleComponents(f"{self.name}: {feature} requires warmup=0, got {self.warmup}")
 
     # --- the parts, which a preset may replace ------------------------------------------------------------------------
 

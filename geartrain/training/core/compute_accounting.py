@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 COLLECTIVE_LAUNCH = OpCost("launch collective", 0.0, 0.0, num_kernels=0)
-"""Charge this for the time that a GPU's host needs to launch a collective."""
+"""The simulated time that a GPU's host needs to launch a collective."""
 
 HOST_SYNC = OpCost("synchronize", 0.0, 0.0, num_kernels=0)
-"""Charge this to make a GPU's host wait for the device, like `torch.cuda.synchronize`."""
+"""Add this to the simulated time to make a GPU's host wait for the device, like `torch.cuda.synchronize`."""
 
 
 class OpCostSequence:
@@ -66,7 +66,7 @@ class _ThreadOpTimingState(threading.local):
     region_cache: RegionCostCache | None = None
     callback_handler: Callable[[Callable[[], None]], None] | None = None
     paused: bool = False
-    force_charging: bool = False
+    is_timing_forced: bool = False
 
 
 _thread_state = _ThreadOpTimingState()
@@ -180,7 +180,7 @@ def is_op_timing_paused() -> bool:
 def untimed() -> Iterator[None]:
     """Run the enclosed code, such as evaluation, without advancing virtual time."""
     previous = _thread_state.paused
-    _thread_state.paused = not _thread_state.force_charging
+    _thread_state.paused = not _thread_state.is_timing_forced
     undo = _update_interception()
     try:
         yield
@@ -206,12 +206,12 @@ def force_op_timing(enabled: bool = True) -> Iterator[None]:
 
     With `enabled=False`, lift the effect of an enclosing call.
     """
-    previous = _thread_state.force_charging
-    _thread_state.force_charging = enabled
+    previous = _thread_state.is_timing_forced
+    _thread_state.is_timing_forced = enabled
     try:
         yield
     finally:
-        _thread_state.force_charging = previous
+        _thread_state.is_timing_forced = previous
 
 
 @contextmanager

@@ -106,14 +106,14 @@ class Context(ABC):
         everyone: Process group of all ranks, in which the group rank equals `rank`.
         seed: Seed of the run, the same on all ranks.
         nodes: Node index of each global rank. It follows the cluster description even if a real run puts all ranks on
-            one host, so every engine runs the same algorithm.
+            one machine, so every engine runs the same algorithm.
         on_local_cluster: Whether the cluster is "local", whose nodes are the cores of one machine.
         uses_meta_tensors: Whether the run uses meta tensors. If so, `device` is the meta device.
         control_plane: Coordination for the trainer and checkpointing. Strategies should not use it.
         has_clients: Whether the task's data belongs to clients.
         changes_clients: Whether this worker runs another client in each round.
         roster: Chooses the members among the workers, unless all take part in every round. For `membership`.
-        quorum: The job of several hosts that this one is part of, or None. All else here describes this host alone.
+        quorum: The job of several nodes that this one is part of, or None. All else here describes this node alone.
     """
 
     rank: int
@@ -182,10 +182,12 @@ class Context(ABC):
 
         Args:
             lighthouse: The address of torchft's lighthouse.
-            timeout: Seconds to wait for a quorum, and after which a host without progress is given up.
+            timeout: Seconds to wait for a quorum, and after which a node without progress is given up.
             seed: See `Quorum.seed`. By default, it is random.
         """
-        raise ConfigurationError("{} is for real hosts, and this rank is simulated; leave it out", Option("lighthouse"))
+        raise ConfigurationError(
+            "{} requires a real run, but this one is simulated; leave it out", Option("lighthouse")
+        )
 
     @abstractmethod
     def rng(self, purpose: str) -> torch.Generator:

@@ -99,7 +99,7 @@ class StepHooks(Stateful):
             to change or remove it. See `TaskLoop.loss_weight`.
         consumes_gradients: Whether a backward pass moves gradients into the strategy, where the loop can neither
             add to them nor clear them.
-        pace: If set, it decides which steps this worker sits out for lack of time. The strategy must then declare
+        pace: If set, it decides which steps this worker skips for lack of time. The strategy must then declare
             `can_skip_steps` and `dynamic_batch_size`.
     """
 

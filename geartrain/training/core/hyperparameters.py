@@ -113,7 +113,7 @@ def is_defined_by_code(scheduler: LRScheduler) -> bool:
 
 
 def changed_rate(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str | None:
-    """Compare the states of two schedulers after the same step, and describe a rate that differs."""
+    """Compare the states of two schedulers after the same step, and describe a learning rate that differs."""
     for before, after in zip(saved.get("_last_lr", ()), current.get("_last_lr", ()), strict=False):
         if not math.isclose(before, after, rel_tol=1e-6):
             return f"the scheduled lr at the checkpoint from {float(before):.6g} to {float(after):.6g}"

@@ -1,6 +1,6 @@
 """Who takes part in a round of a strategy's exchanges.
 
-Sampling, churn and a dead host are one question, which the context answers. A strategy runs every round like this:
+Sampling, churn and a dead node are one question, which the context answers. A strategy runs every round like this:
 
     members = membership.start_round()
     ...start the exchange on members.group, and later wait for it, catching RuntimeError...
@@ -29,7 +29,7 @@ class Members:
         nodes: Node index of each group rank.
         rejoined: Whether this worker was away, and has just received the shared state. What it has computed belongs
             to older weights, so its weight in this round must be zero.
-        host_share: In a quorum, a worker knows its weight only relative to the others of its host. This is the factor
+        host_share: In a quorum, a worker knows its weight only relative to the others of its node. This is the factor
             that makes it relative to all members.
     """
 

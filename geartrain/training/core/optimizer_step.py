@@ -240,7 +240,7 @@ class OptimizerStep:
 
     def _call_scheduler(self, *arguments: Any) -> None:
         if self.scheduler:
-            # Some schedulers modify the current rate and others overwrite it, so they must see the unscaled one.
+            # Some schedulers modify the learning rate and others overwrite it, so they must see the unscaled one.
             self._multiply_learning_rates(1 / self._lr_scale)
             self.scheduler.step(*arguments)
             self._multiply_learning_rates(self._lr_scale)
@@ -365,7 +365,7 @@ class OptimizerStep:
         return {**state, "param_groups": groups, "lr_scheduler": own["lr_scheduler"]}
 
     def _replay_schedule(self, state: Mapping[str, Any], change: str) -> None:
-        # Many schedulers compute a rate from the previous one, so only a replay finds the new schedule's position.
+        # Many schedulers compute each learning rate from the last, so only a replay finds the new position.
         if isinstance(self.scheduler, ReduceLROnPlateau):
             for value in state.get("schedule_metrics", [])[len(self._schedule_metrics) :]:
                 self.follow_metric(value)

@@ -1,7 +1,7 @@
 """`Pace`, which ends the periods of unequal workers by time.
 
 A period keeps its number of steps, so schedules, evaluations and checkpoints count alike on all workers. Each step has
-an equal part of the period's time, and a worker that has fallen behind sits out steps until it has caught up:
+an equal part of the period's time, and a worker that has fallen behind skips steps until it has caught up:
 
     fast                 x x x x x x x x x x x x | exchange
     three times slower   x . . x . . x . . . . x | exchange

@@ -78,7 +78,7 @@ class ParameterGuard:
         self._worker = worker
         self._model = worker.model
         self._access = worker.parameter_access
-        if ctx.members_can_change:  # a worker that sits out or joins would keep its old buckets
+        if ctx.members_can_change:  # a worker that skips steps or joins would keep its old buckets
             self._access = replace(self._access, unfreeze=False)
         if task.after_step is not None and self._access.after_step == "none" and not self._access.attributes:
             raise missing_parameters_error(str(strategy))
@@ -122,7 +122,7 @@ class ParameterGuard:
         finally:
             FORWARD_GUARD.reset(token)
         self._run_after_step()
-        # A comparison waits for the device, so it becomes rare as the run goes on.
+        # A comparison waits for the device, so it becomes rare as the run continues.
         completed = step + 1
         if self._first_writes and completed.bit_count() == 1:
             self._compare_replicas(f"step {step}", self._first_writes)

@@ -1,6 +1,6 @@
 """`Roster`, the members of each round among the workers of one launch: a sample of them, or those that are available.
 
-A worker that is not a member keeps its thread or process, and sits out its steps. It follows the strategy's schedule in
+A worker that is not a member keeps its thread or process, and skips its steps. It follows the strategy's schedule in
 a group of its own, so it neither computes nor communicates, but takes part in evaluations and checkpoints. All workers
 keep the same list of members, because they read the same decisions from a coordination log.
 
@@ -201,7 +201,7 @@ class Roster(Membership):
         return [rank for rank in ranks if deaths.get(rank, -math.inf) > self._decided_at]
 
     def _decide(self, *, needs_worker: bool) -> _Decision:
-        """Return the next decision. The first member that gets here makes it, and workers that sit out wait for it."""
+        """Return the next decision. The first member that gets here makes it, and non-members wait for it."""
         ctx = self._ctx
         self._num_decisions += 1
         index = self._num_decisions
@@ -303,7 +303,7 @@ class Roster(Membership):
 
 
 def _is_sent(leaf: Any) -> bool:
-    """Return whether `leaf` travels over the network. Counters and the states of generators stay on their host."""
+    """Return whether `leaf` travels over the network. Counters and the states of generators stay on their node."""
     return isinstance(leaf, Tensor) and leaf.ndim > 0 and leaf.dtype != torch.uint8
 
 

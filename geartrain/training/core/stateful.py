@@ -78,7 +78,7 @@ def _restore_value(value: Any, state: Any) -> Any:
 def on_devices_of(own: Any, state: Any) -> Any:
     """Return a nested `state` with each tensor on the device of the one at the same place in `own`, if there is one.
 
-    State from another host arrives on the CPU, and `load_state_dict` methods may keep the tensors that they are given.
+    State from another node arrives on the CPU, and `load_state_dict` methods may keep the tensors that they are given.
     """
     if isinstance(state, Tensor) and isinstance(own, Tensor):
         return state.to(own.device)

@@ -137,7 +137,7 @@ class Strategy(ABC):
             restart it from a checkpoint. "survives": the same, except that simulated workers continue. "ends": the run
             cannot be resumed, because its state cannot be saved.
         participation: The fraction of the clients that are drawn for each period. Needs `can_skip_steps`.
-        local_epochs: Passes over its data after which a client sits out the rest of a period, or None. Likewise.
+        local_epochs: Passes over its data after which a client skips the rest of a period, or None. Likewise.
         num_microbatches: Forward passes per step on each worker. None if `resolve_options` has yet to choose.
         microbatch_size: Samples per forward pass, or None if they follow from `num_microbatches`.
         activation_checkpoint: Which activations are recomputed in backward.
@@ -230,13 +230,13 @@ class Strategy(ABC):
         """Whether the hooks use `Context.membership` and define `skip_step`, so that workers need not train."""
         return False
 
-    def check_separate_rounds(self, reason: str) -> None:
-        """Raise `StrategyError` if work spans two periods, between which `reason` would change the clients."""
+    def check_separate_rounds(self, feature: str) -> None:
+        """Raise `StrategyError` if work spans two periods, which `feature`, such as client sampling, forbids."""
         return
 
     @property
     def can_use_quorum(self) -> bool:
-        """Whether all exchanges between replicas go through `Context.membership`, so that hosts may come and go."""
+        """Whether all exchanges between replicas go through `Context.membership`, so that nodes may join and leave."""
         return False
 
     # --- before the ranks start ---------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ def checked_metrics(values: Mapping[str, Any]) -> dict[str, Any]:
     metrics = {}
     for name, value in values.items():
         if is_reserved_step_value(name):
-            raise StrategyError(f"the strategy logs a metric named {name!r}, as geartrain does; give it another name")
+            raise StrategyError(f"the strategy logs a metric named {name!r}, which is reserved; give it another name")
         if isinstance(value, Tensor) and value.numel() != 1:
             raise StrategyError(f"the strategy's metric {name!r} has the shape {tuple(value.shape)}; log one number")
         if isinstance(value, Tensor) and value.is_meta:

@@ -563,7 +563,7 @@ def _check_return_type(argument: str, value: Any, expected: type[_T]) -> _T:
 
 @contextmanager
 def _no_warning_about_meta_weights() -> Iterator[None]:
-    """In a trial on the meta device, hide the warning that `load_state_dict` has no effect. It does in training."""
+    """In a dry run on the meta device, hide the warning that `load_state_dict` has no effect. It does in training."""
     if torch.get_default_device().type != "meta":
         yield
         return

@@ -1,4 +1,4 @@
-"""A trial run of a task in the calling process, so that mistakes are reported before any worker starts."""
+"""A dry run of a task in the calling process, so that mistakes are reported before any worker starts."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from geartrain.training.task.rng import fork_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import choose_split
 
-_MAX_PARAMETERS_FOR_TRIAL_RUN = 200_000_000  # a forward pass of a larger model takes too long on the CPU
-_TRIAL_BATCH_SIZE = 2  # batch norm needs more than one
+_MAX_PARAMETERS_FOR_DRY_RUN = 200_000_000  # a forward pass of a larger model takes too long on the CPU
+_DRY_RUN_BATCH_SIZE = 2  # batch norm needs more than one
 
 UNSEEDED_STREAM_NOTE = (
     "train_data gives other samples each time it is read. Every worker reads all of it and keeps a part, so if its "
@@ -61,7 +61,7 @@ def validate_task(
             return ()
         with _wrap_task_argument_errors("train_data or collate_fn"):
             first_batch = batches.take()
-            example = task.example_batch(min(batch, _TRIAL_BATCH_SIZE))
+            example = task.example_batch(min(batch, _DRY_RUN_BATCH_SIZE))
             is_stream = isinstance(batches, ShardedBatches) and batches.source.is_stream
             if splits_batch and is_stream and _workers_read_different_streams(task, first_batch, seed):
                 notes = (UNSEEDED_STREAM_NOTE,)
@@ -175,11 +175,11 @@ def _wrap_task_argument_errors(argument: str) -> Iterator[None]:
 
 def is_too_large_for_dry_run(model: nn.Module) -> bool:
     """Return whether a forward pass of `model` on the CPU would take too long for a check."""
-    return sum(parameter.numel() for parameter in model.parameters()) > _MAX_PARAMETERS_FOR_TRIAL_RUN
+    return sum(parameter.numel() for parameter in model.parameters()) > _MAX_PARAMETERS_FOR_DRY_RUN
 
 
 def _build_dry_run_model(task: Task, seed: int) -> nn.Module | None:
-    """Build the task's model for a trial run on the CPU, or return None if a meta build shows that it is too large."""
+    """Build the task's model for a dry run on the CPU, or return None if a meta build shows that it is too large."""
     try:
         with torch.device("meta"):
             if is_too_large_for_dry_run(task.build_model(seed)):

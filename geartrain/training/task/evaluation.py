@@ -34,8 +34,8 @@ from geartrain.training.task.sharded_batches import ShardedBatches
 _NUM_TRAINING_SAMPLES = 256
 """Size of the fixed set of training samples that stands in for evaluation data. A heuristic."""
 
-_MAX_TRIAL_PAIRS = 16
-_MAX_TRIAL_BATCHES = 8  # a single one may lack the rare class that has a weight
+_MAX_CHECKED_PAIRS = 16
+_MAX_CHECKED_BATCHES = 8  # a single one may lack the rare class that has a weight
 # Relative differences that rounding may explain; chosen.
 _TOLERANCE = 1e-5
 _LOW_PRECISION_TOLERANCE = 5e-2
@@ -113,12 +113,12 @@ def batch_dependence(task: Task, model: nn.Module) -> dict[str, bool | None]:
         return [task.evaluate_batch(model, batch.to(parameter.device)) for batch in batches]
 
     with isolated_evaluation(model):
-        sizes = [batch.num_samples for batch in islice(task.eval_batches(), _MAX_TRIAL_BATCHES)]
+        sizes = [batch.num_samples for batch in islice(task.eval_batches(), _MAX_CHECKED_BATCHES)]
         if len(sizes) < 2:
             return {}
-        num_pairs = min(math.ceil(sizes[0] / 2), _MAX_TRIAL_PAIRS)
+        num_pairs = min(math.ceil(sizes[0] / 2), _MAX_CHECKED_PAIRS)
         batch_size = 2 * num_pairs
-        num_samples = batch_size * min(sum(sizes) // batch_size, _MAX_TRIAL_BATCHES)
+        num_samples = batch_size * min(sum(sizes) // batch_size, _MAX_CHECKED_BATCHES)
         together = average_batch_metrics(evaluate(num_samples, batch_size))
         repeated = average_batch_metrics(evaluate(num_samples, batch_size))
         # Pairs where possible, because code that calls `squeeze()` breaks on single samples.

@@ -1,8 +1,8 @@
 """Decides which ranks the collectives in a task's loss reach, such as the all-gather of a contrastive loss.
 
 In a training step, these are the ranks that compute the loss of the other shards of the batch. Everywhere else, as in
-an evaluation, a trial or a trace, a rank may be the only one that runs the loss, so it sees no process group. If
-workers may sit out steps, the loss may ask for its rank, but must not communicate.
+an evaluation, a dry run or a trace, a rank may be the only one that runs the loss, so it sees no process group. If
+workers may skip steps, the loss may ask for its rank, but must not communicate.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _LOSS_GROUP: ContextVar[dist.ProcessGroup | RankView | None] = ContextVar("loss_
 def without_collectives(group: dist.ProcessGroup, reason: str) -> RankView:
     """Return what to give `loss_group` in place of a `group` whose ranks do not all compute every step."""
     refusal = (
-        f"the loss communicates through torch.distributed, which would hang: {reason}, workers sit out steps.\n"
+        f"the loss communicates through torch.distributed, which would hang: {reason}, workers skip steps.\n"
         "  compute it from the worker's own batch, or let every worker train in every step"
     )
     return RankView(group.rank(), group.size(), refusal=refusal)

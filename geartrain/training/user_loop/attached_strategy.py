@@ -44,7 +44,7 @@ class AttachedStrategy:
     def step(self) -> int:
         """The number of steps since `attach`, or with a lighthouse those of the job.
 
-        It jumps when this host joins, and with `period_seconds` over the steps for which this worker has no time.
+        It jumps when this node joins, and with `period_seconds` over the steps for which this worker has no time.
         """
         self.has_read_step = True
         return self._step if self._host is None else self._host.step
@@ -56,7 +56,7 @@ class AttachedStrategy:
             self._host.step = value
 
     def share(self, *objects: Any) -> None:
-        """Send the `state_dict()` of these objects, such as schedulers, to hosts that join. Call before the first step.
+        """Send the `state_dict()` of these objects, such as schedulers, to nodes that join. Call before the first step.
 
         Schedulers are also stepped for the steps that this worker skips.
         """

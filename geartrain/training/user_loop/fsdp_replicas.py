@@ -31,7 +31,7 @@ def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) 
         return None
     # The largest mesh spans the replica. Some parameters may be sharded over only a part of it.
     ranks = max((mesh.mesh.flatten() for mesh in meshes), key=len)
-    if len(ranks) >= ctx.num_workers and ctx.quorum is None:  # in a quorum, the other replicas are on other hosts
+    if len(ranks) >= ctx.num_workers and ctx.quorum is None:  # in a quorum, the other replicas are on other nodes
         return None
     check_supports_sharded_replicas(strategy)
     is_fully_sharded = all(_is_fully_sharded(parameter, len(ranks)) for parameter in parameters)
@@ -76,7 +76,7 @@ class _ShardOptimizerView(OptimizerWrapper):
         return self.wrapped.__class__
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Also take a state of local shards, as a host that joins receives it."""
+        """Also take a state of local shards, as a node that joins receives it."""
         parameters = [parameter for group in self.wrapped.param_groups for parameter in group["params"]]
         states = {}
         for index, state in state_dict["state"].items():

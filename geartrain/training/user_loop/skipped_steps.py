@@ -1,4 +1,4 @@
-"""Lets a user's loop follow a `Pace`. The loop cannot sit out a step, so its step count jumps instead."""
+"""Lets a user's loop follow a `Pace`. The loop trains in every iteration, so its step count jumps instead."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class StepSkipper:
         job = self._job
         if self._has_stepped and not job.has_read_step:
             raise StrategyError(
-                "with period_seconds, a slow worker skips steps, so a loop that counts its own would never end on all\n"
+                "with period_seconds, a slow worker skips steps, so a loop with its own step counter would hang\n"
                 "  run it `while geartrain.attached(optimizer).step < steps`"
             )
         self._has_stepped = True
