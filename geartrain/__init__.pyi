@@ -91,7 +91,6 @@ from .reports.export import export as export
 from .reports.figure import Figure as Figure
 from .reports.page import write_report as write_report
 from .reports.verdict import Verdict as Verdict
-from .run.run import Run as Run
 from .runtime.init import init as init
 from .simulator.calibration.calibrate import calibrate as calibrate
 from .simulator.calibration.profile import profile_device as profile_device
@@ -100,6 +99,7 @@ from .simulator.cluster import Cluster as Cluster
 from .simulator.costs.model import CostModel as CostModel
 from .simulator.descriptions import describes as describes
 from .simulator.models.tracing.traceable_model import Model as Model
+from .simulator.runs.run import Run as Run
 from .simulator.workload.spec import Workload as Workload
 from .strategies.compressed.demo import DeMo as DeMo
 from .strategies.compressed.gtop_k import GTopK as GTopK

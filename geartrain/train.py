@@ -14,13 +14,22 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_not_user_files, output_folder
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.run.arguments import StrategyLike, check_positive_number, resolve_strategy
+from geartrain.run.arguments import (
+    StrategyLike,
+    check_positive_number,
+    resolve_strategy,
+    resolve_strategy_or_default,
+    resolve_task,
+    resolve_worker_count,
+)
+from geartrain.run.backend import Backend, select_backend
 from geartrain.run.callbacks import callbacks_of_rank_zero
-from geartrain.run.config import DistributionOptions, TrainConfig, option_values, takes_fields_of
+from geartrain.run.config import TrainConfig, takes_fields_of
 from geartrain.run.config_file import CONFIG_FILE, format_config, read_saved_config
-from geartrain.run.engines import select_device
+from geartrain.run.device import select_device
 from geartrain.run.epochs import steps_of_epochs
 from geartrain.run.execute import OUTPUT_NAMES, execute
+from geartrain.run.extensions import preflight_check
 from geartrain.run.host_disks import find_disks, share_best_checkpoint, share_newest_checkpoint
 from geartrain.run.initial_weights import with_weights_of_first_host
 from geartrain.run.options import RunOptions
@@ -28,9 +37,8 @@ from geartrain.run.preflight import Preflight
 from geartrain.run.preparation import checkpoint_retention
 from geartrain.run.rank_agreement import agree_on_runs
 from geartrain.run.resume import CHECKPOINT_DIR, with_resume_point
-from geartrain.run.run import Run, unchecked_copy
+from geartrain.run.run import BaseRun, RunT, unchecked_copy
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
-from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.training.callbacks import EarlyStopping
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
 from geartrain.training.checkpoint.files import list_checkpoints
@@ -41,7 +49,6 @@ from geartrain.training.rounds import short_round_warnings
 from geartrain.training.task.definition import Task
 from geartrain.training.task.dry_run import check_has_metric, is_builtin, validate_task
 from geartrain.training.trace.run_files import RUN_FILE
-from geartrain.tuning.conformance.trial import TaskTrial
 
 
 @accepts_ranks
@@ -69,17 +76,27 @@ def train(config: TrainConfig) -> RunResult:
     options = RunOptions.for_training(config)
     with join_launch(config.timeout, config.engine) as launch:
         options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))
-        distribution = option_values(config, DistributionOptions)
-        if config.workers is None:
-            distribution["workers"] = default_num_workers(config.engine, config.device, config.strategy)
-        if config.strategy is None and config.lighthouse is not None:  # even one worker has peers
-            distribution["strategy"] = "ddp"
-        run = Run(task=config.task, **distribution)
+        run, backend_type = _create_run(config)
         with open_training(run, options, config) as (run, options, preflight):
             num_idle = launch.size - run.workers - len(run.strategy.roles(run.workers).services)
             if num_idle > 0:
                 preflight = preflight.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")
-            return execute(run, options, preflight)
+            return execute(run, options, preflight, backend_type)
+
+
+def _create_run(config: TrainConfig) -> tuple[BaseRun, type[Backend]]:
+    """Return the run that `config` describes, and the backend that can train it."""
+    workers = config.workers
+    if workers is None:
+        workers = default_num_workers(config.engine, config.device, config.strategy)
+    workers = resolve_worker_count(workers)
+    task = resolve_task(config.task)
+    strategy = config.strategy
+    if strategy is None and config.lighthouse is not None:  # even one worker has peers
+        strategy = "ddp"
+    strategy = resolve_strategy_or_default(strategy, task, workers)
+    backend_type = select_backend(config, strategy)
+    return backend_type.create_run(config, task, strategy, workers), backend_type
 
 
 def default_num_workers(engine: str, device: str | None = None, strategy: StrategyLike | None = None) -> int:
@@ -96,17 +113,15 @@ def default_num_workers(engine: str, device: str | None = None, strategy: Strate
 
 
 @contextmanager
-def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterator[tuple[Run, RunOptions, Preflight]]:
+def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterator[tuple[RunT, RunOptions, Preflight]]:
     """Check a training and lock its folder. Yield the arguments of `execute`, completed from the last checkpoint."""
     launch = current_launch(run.engine)
-    given_task = run.task
-    if given_task is not None and not isinstance(given_task, TimingOnlyTask):
-        run = unchecked_copy(run, task=with_weights_of_first_host(launch, given_task, options.seed))
+    given_task = run.training_task()
+    if given_task.is_timing_only:
+        raise ConfigurationError(f"{given_task.name} is a workload, which has no weights or data; give a task")
+    run = unchecked_copy(run, task=with_weights_of_first_host(launch, given_task, options.seed))
     (run,) = agree_on_runs([run], options)
-    task = run.task
-    assert task is not None and given_task is not None, "training requires a task"
-    if isinstance(task, TimingOnlyTask):
-        raise ConfigurationError(f"{task.name} is a workload, which has no weights or data; give a task")
+    task = run.training_task()
     options.check(run)
     preflight = Preflight()
     if run.engine == "real":
@@ -174,15 +189,10 @@ def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterato
         yield run, options, replace(preflight, disks=disks).with_notes(*strategy_notes)
 
 
-def _with_trial_findings(task: Task, run: Run, options: RunOptions, preflight: Preflight) -> Preflight:
-    trial = TaskTrial(
-        task=task,
-        run=run,
-        seed=options.seed,
-        saves_checkpoints=options.out is not None and bool(options.checkpoint_every),
-        is_resumed=preflight.start is not None,
-    )
-    for finding in trial.findings():
+def _with_trial_findings(task: Task, run: BaseRun, options: RunOptions, preflight: Preflight) -> Preflight:
+    """Run the preflight check on `task` as the user gave it, before any stream was declared a shard."""
+    findings = preflight_check(unchecked_copy(run, task=task), options, is_resumed=preflight.start is not None)
+    for finding in findings:
         if finding.is_warning:
             preflight = replace(preflight, warnings=(*preflight.warnings, finding.message))
         else:

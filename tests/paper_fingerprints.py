@@ -33,11 +33,11 @@ from geartrain.papers.shared.fingerprint import (
     task_values,
 )
 from geartrain.papers.shared.lab import Lab
-from geartrain.run.arguments import resolve_workload
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.parsing import preset_files
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.models.shipped_traces import TRACES_FOLDER, TRACES_SUFFIX
+from geartrain.simulator.runs.arguments import resolve_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy

@@ -29,5 +29,10 @@ def test_docstring_examples(name, workdir):
 
 def test_strategies_and_public_functions_have_examples():
     strategies = {entry.kind.__module__ for entry in STRATEGY_REGISTRY.values()}
-    api = {*SLOW_MODULES, "geartrain.tuning.compare.compare", "geartrain.run.run", "geartrain.planning.sweep.sweep"}
+    api = {
+        *SLOW_MODULES,
+        "geartrain.tuning.compare.compare",
+        "geartrain.simulator.runs.run",
+        "geartrain.planning.sweep.sweep",
+    }
     assert {"geartrain.strategies.registry", *strategies, *api} <= set(MODULES)

@@ -128,9 +128,7 @@ def measure_step(name: str, ranks: int, quick: bool) -> float:
     case = CASES[name]
     steps = case.warm_up + (3 if quick else max(3, case.steps // ranks))
     timer = StepTimer(training(case, ranks, steps), 2 if quick else case.repeats)
-    by_rank_repeat_step = torch.tensor(
-        RealEngine("cpu", isolated=True).run(timer, local_cluster(), workers=ranks).results
-    )
+    by_rank_repeat_step = torch.tensor(RealEngine("cpu", isolated=True).run(timer, workers=ranks).results)
     return min_window_median(by_rank_repeat_step.amax(0)[:, case.warm_up :].flatten().tolist())
 
 
@@ -154,9 +152,7 @@ def fit_device_profile(quick: bool) -> DeviceProfile:
 def measure_contention(ranks: int, quick: bool) -> Measurements:
     """Measure the all-reduce curve and the contention between processes."""
     benchmark = ContentionBenchmark(QUICK_BUDGET if quick else DEFAULT_BUDGET)
-    contention, curves = fit_contention(
-        RealEngine("cpu", isolated=True).run(benchmark, local_cluster(), workers=ranks).results
-    )
+    contention, curves = fit_contention(RealEngine("cpu", isolated=True).run(benchmark, workers=ranks).results)
     return Measurements(ranks=ranks, backend="gloo", curves=curves, contention=(contention,))
 
 

@@ -17,6 +17,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import resolve_with_costs
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
@@ -80,7 +81,7 @@ def peak_memory(quick: bool) -> Outputs:
             Trainer(strategy=strategy, task=case.task, steps=case.steps, batch=case.batch, evaluate=False)
         )
         measured = max(
-            RealEngine("cpu", isolated=True, timeout=900)
+            RealEngineAdapter(RealEngine("cpu", isolated=True, timeout=900))
             .run(probe, CLUSTER, workers=case.workers, services=services)
             .results
         )

@@ -12,7 +12,6 @@ from benchmarks.common.timing import format_ms, median_time
 from geartrain.papers.distgnn.partition import partition_graph
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster import load_cluster
 from geartrain.tasks.registry import get_task
 from geartrain.training.task.pickling import CloudpickleMixin
 
@@ -47,7 +46,7 @@ def run_real_ranks(task, workers, steps, partitioner="libra"):
     """Return the largest value over the ranks of each measurement of `MeasuredRank`."""
     strategy = gt.DistGNN(partitioner=partitioner)
     strategy.check_task(task, workers)
-    record = RealEngine(isolated=True).run(MeasuredRank(strategy, task, steps), load_cluster("local"), workers=workers)
+    record = RealEngine(isolated=True).run(MeasuredRank(strategy, task, steps), workers=workers)
     return tuple(map(max, zip(*record.results, strict=True)))
 
 

@@ -10,7 +10,6 @@ import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import median_time
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.tasks.models.googlenet import Inception
 from geartrain.training.strategy_api import Context, Worker
@@ -55,10 +54,7 @@ def speed(quick: bool) -> Outputs:
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
     )
     timer = StepTimer(task, (1,) if quick else (1, 8))
-    records = [
-        RealEngine(isolated=True).run(timer, load_cluster("local"), workers=1, seed=seed)
-        for seed in range(1 if quick else 3)
-    ]
+    records = [RealEngine(isolated=True).run(timer, workers=1, seed=seed) for seed in range(1 if quick else 3)]
     milliseconds = 1e3 * np.array([record.results[0] for record in records]).transpose(1, 2, 0)
     yield Header("configuration", *(f"batch {batch}, ms" for batch in timer.batches))
     for label, by_batch in zip(CONFIGURATIONS, milliseconds, strict=True):

@@ -20,6 +20,7 @@ from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.resolution import resolve_with_costs
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.trainer import Trainer
@@ -119,7 +120,7 @@ def speed(quick):
         "32,768 samples with up to 100 of a million features": make_wide_data,
     }
     strategies = [gt.HybridSGD(), gt.SymSGD(), gt.SymSGD(asynchronous=True)]
-    real = RealEngine(isolated=True)
+    real = RealEngineAdapter(RealEngine(isolated=True))
     simulated = SimulatedEngine(DEFAULT_COMPUTE)
     yield Header(
         "data",
@@ -177,6 +178,6 @@ def memory(quick):
     probe = RankMemory(gt.SparseLinearTask(make_tiny_data if quick else make_wide_data))
     yield Header("ranks", "`symsgd`", "`hybridsgd`, one replica per rank", "`hybridsgd:replicas=1`", "process")
     for workers in (1,) if quick else (1, 2, 4, 8):
-        results = RealEngine(isolated=True).run(probe, load_cluster("local"), workers=workers).results
+        results = RealEngine(isolated=True).run(probe, workers=workers).results
         peaks, processes = np.max(results, axis=0).T
         yield workers, *(f"{megabytes} MB" for megabytes in (*peaks, max(processes)))

@@ -8,7 +8,6 @@ import geartrain as gt
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster import load_cluster
 from geartrain.tasks.registry import get_task
 from geartrain.training.task.pickling import CloudpickleMixin
 
@@ -44,5 +43,5 @@ def memory(quick):
     probe = RankMemory(get_task("spiking" if quick else WIDE_TASK))
     yield Header("ranks", "weights, gradients and Adam state per rank", "process")
     for workers in (1,) if quick else (1, 2, 4, 8):
-        record = RealEngine(isolated=True).run(probe, load_cluster("local"), workers=workers)
+        record = RealEngine(isolated=True).run(probe, workers=workers)
         yield workers, *(f"{megabytes} MB" for megabytes in max(record.results))

@@ -23,7 +23,6 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import format_ms
 from geartrain.common.torch_compat import add_group_to_world
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.core.optimizer_step import optimizer_state_by_name
 from geartrain.training.strategy_api import Context, Worker
@@ -184,7 +183,7 @@ def compare_with_references(reference_by_strategy: dict[str, type], quick: bool)
     )
     for strategy, reference_class in reference_by_strategy.items():
         timer = AlternatingTimer(strategy, reference_class, 1 if quick else 8)
-        rounds, difference = RealEngine("cpu", isolated=True).run(timer, load_cluster("local"), workers=2).results[0]
+        rounds, difference = RealEngine("cpu", isolated=True).run(timer, workers=2).results[0]
         medians = (format_ms(median(seconds)) for seconds in zip(*rounds, strict=True))
         ratio = median(ours / theirs for ours, theirs in rounds)
         yield f"`{strategy}`", reference_class.label, *medians, f"{ratio:.2f}", f"{difference:.1e}"

@@ -10,8 +10,10 @@ Files are used instead of our own package metadata, so that adding or removing a
 """
 
 import functools
+import pkgutil
 import tomllib
 from pathlib import Path
+from typing import Any
 
 _PACKAGE_FOLDER = Path(__file__).parents[1]
 _FILE_NAME = "entry_points.toml"
@@ -26,6 +28,14 @@ def part_entry_points(group: str) -> dict[str, str]:
     for table in entry_points_by_folder(group).values():
         references.update(table)
     return references
+
+
+def load_entry_point(group: str, name: str) -> Any:
+    """Import and return what a part declares as `name` in `group`, or None if no part does."""
+    reference = part_entry_points(group).get(name)
+    if reference is None:
+        return None
+    return pkgutil.resolve_name(reference)
 
 
 def entry_points_by_folder(group: str) -> dict[Path, dict[str, str]]:

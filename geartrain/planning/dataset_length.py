@@ -16,10 +16,10 @@ from geartrain.common.usercode.trust_policy import check_download_trusted
 from geartrain.planning.job import JobConfig
 from geartrain.planning.job_length import JobLength
 from geartrain.planning.model_source import PretrainedModel, find_model_source
-from geartrain.run import arguments
 from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.simulator.models.workloads import HF_PREFIX, find_preset
+from geartrain.simulator.runs import arguments
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.tasks.causal_lm.documents import PREFERENCE_NOTE, load_documents
 from geartrain.tasks.causal_lm.records import find_files

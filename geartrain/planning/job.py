@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
-from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, TaskLike, WorkloadLike
+from geartrain.run.arguments import TaskLike, argument_type_error, require_int, resolve_task, validate_batch_size
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.models.workload_options import parse_workload_spec
+from geartrain.simulator.runs import arguments
+from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.training.core.framework import FrameworkSpec
 
@@ -80,15 +81,15 @@ class JobConfig:
 
     def __post_init__(self) -> None:
         if self.batch is not None:
-            arguments.validate_batch_size(self.batch)
+            validate_batch_size(self.batch)
         for name in ("lora_rank", "seq_len", "image_size", "micro_batch"):
             if getattr(self, name) is not None:
-                value = arguments.require_int(name, getattr(self, name))
+                value = require_int(name, getattr(self, name))
                 check_int_range(Option(name), value, minimum=1)
                 object.__setattr__(self, name, value)  # it may have been a NumPy integer
         for name in ("lora", "qlora", "gradient_checkpointing", "fused_loss"):
             if getattr(self, name) not in (None, True, False):
-                raise arguments.argument_type_error(name, getattr(self, name), "true or false")
+                raise argument_type_error(name, getattr(self, name), "true or false")
 
     @cached_property
     def parsed_workload(self) -> WorkloadSpec | Workload | None:
@@ -119,7 +120,7 @@ class JobConfig:
     @cached_property
     def parsed_task(self) -> Task | None:
         """`task` as an object."""
-        return None if self.task is None else arguments.resolve_task(self.task)
+        return None if self.task is None else resolve_task(self.task)
 
     @cached_property
     def parsed_framework(self) -> FrameworkSpec | None:

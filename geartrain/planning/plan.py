@@ -38,11 +38,12 @@ from geartrain.planning.settings import (
     micro_batch_size,
 )
 from geartrain.planning.types import Plan, PlanRequest
-from geartrain.run import arguments
+from geartrain.run.arguments import format_task
 from geartrain.run.config import takes_fields_of
 from geartrain.simulator.cluster import Cluster, typical_cluster
 from geartrain.simulator.cluster.gpu_prices import list_priced_gpus, resolve_prices
 from geartrain.simulator.prediction.bottleneck_types import MemoryRemedy
+from geartrain.simulator.runs import arguments
 
 _DEFAULT_CLUSTER = "ethernet-10g"
 _DEFAULT_CLUSTER_WORKERS = 8
@@ -280,7 +281,7 @@ def _path_to_plan(plan: Plan, given: PlanJob) -> MemoryRemedy | None:
 
 def _input_names(request: PlanRequest, given: PlanJob) -> ModelAndClusterNames:
     """Return the model and the cluster as the user has named them."""
-    task_name = given.task if isinstance(given.task, str) else arguments.format_task(given.task)
+    task_name = given.task if isinstance(given.task, str) else format_task(given.task)
     return ModelAndClusterNames(
         kind="workload" if given.task is None else "task",
         model_name=task_name or request.workload.name,

@@ -27,11 +27,11 @@ from geartrain.planning.settings import (
     with_settings,
 )
 from geartrain.planning.types import PlanRequest
-from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike
-from geartrain.run.run import Run
 from geartrain.simulator.cluster import Cluster, Placement, typical_cluster
 from geartrain.simulator.cluster.gpu_prices import PricesLike
+from geartrain.simulator.runs import arguments
+from geartrain.simulator.runs.arguments import ClusterLike
+from geartrain.simulator.runs.run import Run
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.training.core.framework import EAGER, FrameworkSpec

@@ -16,10 +16,10 @@ from geartrain.planning import export, summary
 from geartrain.planning.limits import Limits, LimitVerdict
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan
-from geartrain.run.run import Run
 from geartrain.simulator.prediction.assumptions import assumptions_as_json, describe_assumptions
 from geartrain.simulator.prediction.bottleneck_types import MemoryRemedy
 from geartrain.simulator.prediction.prediction import describe_fit
+from geartrain.simulator.runs.run import Run
 from geartrain.training.trace.run_files import pretty_json
 
 PLAN_FILES = ("plan.html", "plan.json")

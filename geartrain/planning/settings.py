@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.run import arguments
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
 from geartrain.simulator.models.workloads import HF_PREFIX
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.runs import arguments
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single

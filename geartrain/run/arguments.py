@@ -3,47 +3,27 @@
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import fields, is_dataclass
 from numbers import Real
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, get_args
+from typing import TYPE_CHECKING, TypeAlias
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
+from geartrain.common.parts import load_entry_point
 from geartrain.common.resource_limits import MAX_RANKS, check_int_range
-from geartrain.simulator.cluster import Cluster, load_cluster, resolve_gpu_name, typical_cluster
-from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.simulator.compute.models import ComputeModel
-from geartrain.simulator.compute.op_table import TimingTable
-from geartrain.simulator.compute.parser import parse_compute
-from geartrain.simulator.graph.framework_profiles import load_framework
-from geartrain.simulator.models.shipped_traces import preset_metadata
-from geartrain.simulator.models.workload_options import WorkloadOptions
-from geartrain.simulator.models.workloads import get_workload
-from geartrain.simulator.workload.spec import Workload, WorkloadSpec
-from geartrain.strategies import STRATEGY_REGISTRY, parse, parse_list
-from geartrain.training.core.framework import FrameworkSpec, parse_framework
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Strategy
 
 if TYPE_CHECKING:
-    from torch import nn
-
-    from geartrain.simulator.models.tracing.traceable_model import Model
     from geartrain.training.task.definition import Task
 
-WorkloadLike: TypeAlias = "str | WorkloadSpec | Workload | Model | nn.Module"
 TaskLike: TypeAlias = "str | Task"
-ClusterLike = str | Path | Cluster
 StrategyLike = str | Strategy
 
 
-MEASURED_COMPUTE_MODEL = "measured"
-DEFAULT_COMPUTE_MODEL = "fitted"
-
-BATCH_SPLITS = get_args(Cluster.model_fields["batch_split"].annotation)
-"""The valid ways to split a global batch among workers; see `Cluster`."""
+BATCH_SPLITS = ("equal", "speed")
+"""The valid ways to split a global batch among workers."""
 
 
 def argument_type_error(argument: str, value: object, expected: str) -> ConfigurationError:
@@ -52,29 +32,6 @@ def argument_type_error(argument: str, value: object, expected: str) -> Configur
     if len(text) > 60:
         text = f"{text[:57]}..."
     return ConfigurationError(f"{argument} is {text}, of type {type(value).__name__}; give {expected}")
-
-
-def resolve_workload(value: WorkloadLike, cluster: Cluster | None = None) -> Workload:
-    """Return the `Workload` for a name or model. A model is traced without reading its weights.
-
-    The devices of `cluster` determine the default precision and attention kernel of a named transformer.
-    """
-    if isinstance(value, Workload):
-        return value
-    if isinstance(value, str | WorkloadSpec):
-        devices = [group.device for group in cluster.nodes] if cluster else []
-        return get_workload(value, *devices)
-
-    from torch import nn
-
-    from geartrain.simulator.models.tracing.traceable_model import Model, trace_model
-    from geartrain.simulator.models.user_model import as_model
-
-    if isinstance(value, Model | nn.Module):
-        module = value.module if isinstance(value, Model) else value
-        name = type(module).__name__
-        return trace_model(as_model(value, name), WorkloadOptions(), name=name, source="a module given in Python")
-    raise argument_type_error("workload", value, "a name like 'resnet50', a geartrain.Model or a geartrain.Workload")
 
 
 def resolve_task(value: TaskLike) -> Task:
@@ -86,11 +43,16 @@ def resolve_task(value: TaskLike) -> Task:
         return value
     if not isinstance(value, str):
         raise argument_type_error("task", value, "a name like 'digits', 'FILE.py:NAME', or a geartrain.Task")
-    if value in preset_metadata():
+    if _is_workload_name(value):
         raise ConfigurationError(
             "{!r} is a workload: give {} instead of {}", value, Option("workload", value), Option("task", value)
         )
     return get_task(value)
+
+
+def _is_workload_name(name: str) -> bool:
+    list_workloads: Callable[[], Collection[str]] | None = load_entry_point("geartrain.training", "workload_names")
+    return list_workloads is not None and name in list_workloads()
 
 
 def format_task(task: Task | None, *, hyperparameters: bool = True) -> str:
@@ -108,21 +70,6 @@ def format_task(task: Task | None, *, hyperparameters: bool = True) -> str:
     return f"{task.name}:{','.join(changed)}" if changed else task.name
 
 
-def resolve_cluster(value: ClusterLike, batch_split: str | None = None) -> Cluster:
-    """Return the `Cluster` for a preset name, path or cluster object, overriding its `batch_split` if given."""
-    if batch_split is not None:
-        if batch_split not in BATCH_SPLITS:
-            raise UnknownNameError("batch split", batch_split, BATCH_SPLITS)
-        return resolve_cluster(value).model_copy(update={"batch_split": batch_split})
-    if isinstance(value, Cluster):
-        return value
-    if isinstance(value, str | Path):
-        return load_cluster(value)
-    raise argument_type_error(
-        "cluster", value, "a name like 'ethernet-10g', the path of a TOML file, or a geartrain.Cluster"
-    )
-
-
 def resolve_strategy(value: StrategyLike) -> Strategy:
     """Return the `Strategy` for a strategy string or object."""
     if isinstance(value, Strategy):
@@ -132,77 +79,6 @@ def resolve_strategy(value: StrategyLike) -> Strategy:
     raise argument_type_error(
         "strategy", value, "a string like 'dasgd:period=4', or a strategy like geartrain.DaSGD(period=4)"
     )
-
-
-def resolve_framework(value: str | FrameworkSpec) -> FrameworkSpec:
-    """Return the `FrameworkSpec` for a string. Raises `ConfigurationError` if its profile cannot be loaded."""
-    if isinstance(value, str):
-        value = parse_framework(value)
-    if not isinstance(value, FrameworkSpec):
-        raise argument_type_error("framework", value, "a string like 'torchtitan'")
-    load_framework(value)
-    return value
-
-
-def resolve_strategies(value: StrategyLike | Iterable[StrategyLike]) -> list[Strategy]:
-    """Return a list of strategies from a comma-separated string, a strategy or an iterable."""
-    if isinstance(value, str):
-        return parse_list(value)
-    if isinstance(value, Strategy):
-        return [value]
-    return [resolve_strategy(item) for item in _as_nonempty_list("strategies", value, "strategies")]
-
-
-def resolve_clusters(value: ClusterLike | Iterable[ClusterLike]) -> list[Cluster]:
-    """Return a list of clusters from a comma-separated string, a path, a cluster or an iterable."""
-    if isinstance(value, str):
-        return [resolve_cluster(item.strip()) for item in value.split(",")]
-    if isinstance(value, Path | Cluster):
-        return [resolve_cluster(value)]
-    return [resolve_cluster(item) for item in _as_nonempty_list("cluster", value, "clusters")]
-
-
-def resolve_gpus(
-    value: str | Iterable[str], cluster: object = None, workers: int | Iterable[int] | None = None
-) -> list[tuple[str, int | None]]:
-    """Return the device presets and counts of "8xh100,a100". A plain name gets each of `workers`, or None."""
-    if cluster is not None:
-        raise ConfigurationError(
-            "{} assumes typical rented servers, and {} describes yours; give one of them",
-            Option("gpu"),
-            Option("cluster"),
-        )
-    names = value.split(",") if isinstance(value, str) else _as_nonempty_list("gpu", value, "GPU names")
-    counts: Sequence[int | None] = [None] if workers is None else resolve_worker_counts(workers)
-    pairs = [split_gpu_count(str(name).strip(), count) for name in names for count in counts]
-    return list(dict.fromkeys((resolve_gpu_name(name), count) for name, count in pairs))
-
-
-def split_gpu_count(gpu: str, workers: int | None = None) -> tuple[str, int | None]:
-    """Return the name and the count in "8xh100", or a plain name and `workers`. The counts must not differ."""
-    match = re.fullmatch(r"\s*(\d{1,9}) ?[xX] ?(\w.+)", str(gpu))
-    if match is None:
-        return gpu, workers
-    count = resolve_worker_count(int(match[1]))
-    if workers not in (None, count):
-        raise ConfigurationError(
-            "{} and {} give different numbers of GPUs; leave out one", Option("gpu", gpu), Option("workers", workers)
-        )
-    return match[2], count
-
-
-def resolve_cluster_or_gpu(cluster: ClusterLike | None, gpu: str | None, ranks: int) -> Cluster:
-    """Return the given cluster, typical servers for `ranks` GPUs of one type, or else this machine."""
-    if gpu is None:
-        return resolve_cluster(LOCAL_CLUSTER_NAME if cluster is None else cluster)
-    return typical_cluster(resolve_gpus([gpu], cluster)[0][0], ranks)
-
-
-def resolve_worker_counts(value: int | Iterable[int]) -> list[int]:
-    """Return validated worker counts, without duplicates, from an integer or an iterable."""
-    if isinstance(value, str) or not isinstance(value, Iterable):
-        return [resolve_worker_count(value)]
-    return list(dict.fromkeys(resolve_worker_count(item) for item in _as_nonempty_list("workers", value, "integers")))
 
 
 def resolve_worker_count(value: int) -> int:
@@ -245,30 +121,6 @@ def default_strategies(task: Task | None, *general_defaults: str) -> tuple[str, 
     return general_defaults
 
 
-def default_compute_model(task: Task | None, cluster: Cluster) -> str:
-    """Return how to estimate operator times by default: "measured" for a task on this machine, else "fitted"."""
-    if task is None or cluster.name != LOCAL_CLUSTER_NAME:
-        return DEFAULT_COMPUTE_MODEL
-    if task.kind and task.kind.exclusive:  # its strategies run other operators than the measured plain loop
-        return DEFAULT_COMPUTE_MODEL
-    return MEASURED_COMPUTE_MODEL
-
-
-def resolve_compute_model(
-    compute: str | ComputeModel, measure: Callable[[], TimingTable] | None = None
-) -> ComputeModel:
-    """Return the `ComputeModel` for a string or compute model object.
-
-    Args:
-        measure: Measures op timings on this machine. If None, "measured" is rejected.
-    """
-    if isinstance(compute, ComputeModel):
-        return compute
-    if isinstance(compute, str):
-        return parse_compute(compute, measure)
-    raise argument_type_error("compute", compute, "a string like 'roofline' or a ComputeModel")
-
-
 def require_int(argument: str, value: int) -> int:
     """Return a Python or NumPy integer as an `int`. Raises `ConfigurationError` for other types."""
     try:
@@ -279,11 +131,15 @@ def require_int(argument: str, value: int) -> int:
         raise argument_type_error(argument, value, "an integer") from None
 
 
-def _as_nonempty_list(argument: str, value: Iterable[Any], description: str) -> Sequence[Any]:
-    try:
-        items = list(value)
-    except TypeError:
-        raise argument_type_error(argument, value, f"one or a list of {description}") from None
-    if not items:
-        raise ConfigurationError(f"{argument} is empty; give at least one")
-    return items
+def check_batch_split(batch_split: str) -> None:
+    """Raise `UnknownNameError` unless `batch_split` is one of `BATCH_SPLITS`."""
+    if batch_split not in BATCH_SPLITS:
+        raise UnknownNameError("batch split", batch_split, BATCH_SPLITS)
+
+
+def resolve_strategy_or_default(value: StrategyLike | None, task: Task | None, workers: int) -> Strategy:
+    """Return the given strategy, else that of a specialized task, else "ddp", or "single" for one worker."""
+    if value is None:
+        general_default = "single" if workers == 1 else "ddp"
+        value = default_strategies(task, general_default)[0]
+    return resolve_strategy(value)

@@ -13,10 +13,10 @@ from typing import Any
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.run.backend import Backend
 from geartrain.run.callback_relay import relay_callback
 from geartrain.run.options import RunOptions
-from geartrain.run.preflight import Preflight
-from geartrain.run.run import Run
+from geartrain.run.run import BaseRun
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch
 from geartrain.training.callbacks import Action, Callback, CallbackList, StepMetrics
 from geartrain.training.progress import ProgressDisplay, TrainingProgress
@@ -97,8 +97,8 @@ class _GuardedCallbacks(CallbackList):
 class RunCallbacks:
     """The callbacks of one training. The caller must close it."""
 
-    def __init__(self, run: Run, options: RunOptions, preflight: Preflight) -> None:
-        self._traced = preflight.traced
+    def __init__(self, run: BaseRun, options: RunOptions, backend: Backend) -> None:
+        self._backend = backend
         self._run = run
         self._options = options
         self._trackers: list[LiveTracker] = []
@@ -124,9 +124,7 @@ class RunCallbacks:
             yield trainer
             return
         if options.callbacks or options.log_to:  # it takes a trace of the model, which a progress bar is not worth
-            from geartrain.simulator.utilization import peak_samples_per_second  # slow to import
-
-            trainer = replace(trainer, peak_samples_per_second=peak_samples_per_second(self._run, self._traced))
+            trainer = replace(trainer, peak_samples_per_second=self._backend.peak_samples_per_second())
         tracked = TrackedRun(self._tracked_name(result), uuid.uuid4().hex, run_config(result))
         self._trackers = [LiveTracker(choice, tracked, options.out) for choice in options.trackers]
         callbacks = [*options.callbacks, *self._trackers]

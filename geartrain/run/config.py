@@ -12,13 +12,20 @@ import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast
 
 if TYPE_CHECKING:
-    from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike
+    from geartrain.run.arguments import StrategyLike, TaskLike
     from geartrain.training.callbacks import CallbackLike
 
 DEFAULT_CHECKPOINT_EVERY = 500
+
+
+class ClusterDescription(Protocol):
+    """A cluster object of the simulator. The training library only passes it on."""
+
+    @property
+    def name(self) -> str: ...
 
 
 @dataclass(frozen=True)
@@ -44,7 +51,7 @@ def _option(default: Any, help: str, **spec: Any) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class DistributionOptions:
-    """How and where the work is distributed. With a task, these make a `Run`."""
+    """How and where the work is distributed. With a task, these make a run."""
 
     strategy: StrategyLike | None = _option(
         None,
@@ -68,7 +75,9 @@ class DistributionOptions:
         metavar="equal|speed",
     )
     engine: str = _option("real", "real, or simulated or emulated with `cluster`.", metavar="NAME")
-    cluster: ClusterLike = _option("local", "The cluster to simulate or emulate.", metavar="NAME|FILE")
+    cluster: str | Path | ClusterDescription = _option(
+        "local", "The cluster to simulate or emulate.", metavar="NAME|FILE"
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_toml
 from geartrain.common.storage import is_remote
 from geartrain.run.config import TrainConfig, option_values
-from geartrain.run.run import Run
+from geartrain.run.run import BaseRun
 from geartrain.tasks.registry import is_registered
 from geartrain.training.core.strategy import Strategy
 
@@ -23,7 +23,7 @@ _NOT_SAVED = ("resume", "overwrite", "progress")
 """Arguments that concern one call and not the training. A saved `overwrite` would delete the run that saved it."""
 
 
-def format_config(config: TrainConfig, run: Run) -> str:
+def format_config(config: TrainConfig, run: BaseRun) -> str:
     """Return a config file that repeats a training.
 
     An argument that only Python can express, such as a `Task` object, becomes a comment.

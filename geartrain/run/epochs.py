@@ -7,14 +7,14 @@ import math
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.run.options import RunOptions
-from geartrain.run.run import Run
+from geartrain.run.run import BaseRun
 from geartrain.training.task.sharded_batches import ShardedBatches
 
 _NOTED_REMAINDER = 0.01
 """The fraction of the samples that an epoch may leave out without a note."""
 
 
-def steps_of_epochs(options: RunOptions, run: Run) -> tuple[int, list[str]]:
+def steps_of_epochs(options: RunOptions, run: BaseRun) -> tuple[int, list[str]]:
     """Return the steps that `options.epochs` passes over the training data take, and notes on them.
 
     Raises:

@@ -1,4 +1,4 @@
-"""`execute`, the path from a `Run` to its trained model, and the steps of it that `compare` takes too."""
+"""`execute`, the path from a run to its trained model, and the steps of it that `compare` takes too."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from pathlib import Path
 from geartrain.common.errors import RunError
 from geartrain.common.output_files import remove_outputs, write_files_atomically
 from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.run.backend import Backend
 from geartrain.run.callbacks import RunCallbacks
+from geartrain.run.choice import format_choice
 from geartrain.run.config_file import CONFIG_FILE
-from geartrain.run.engines import EngineFactory, create_engines
+from geartrain.run.extensions import hint_notes
 from geartrain.run.learning import (
     loss_warnings,
     no_improvement_warnings,
@@ -31,14 +33,12 @@ from geartrain.run.measurements import (
 )
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
-from geartrain.run.preparation import PreparedRun, describe_run, engine_for, prepare_training, training_task
+from geartrain.run.preparation import PreparedRun, describe_run, prepare_training
 from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
-from geartrain.run.run import Run
+from geartrain.run.run import BaseRun
 from geartrain.run.trained_model import SavedModel
-from geartrain.runtime.base import Engine
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch
-from geartrain.simulator.compute.models import collect_missing_dtypes
 from geartrain.training.checkpoint.disks import Disks
 from geartrain.training.checkpoint.files import checkpoint_path
 from geartrain.training.checkpoint.final_model import (
@@ -71,8 +71,6 @@ from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trace.trace_limit import MAX_TRACE_ENTRIES, traced_part
 from geartrain.training.trackers.live import TENSORBOARD_DIR
 from geartrain.training.trainer import Trainer, WorkerResult, check_finished
-from geartrain.tuning.auto.run_choice import hint_notes
-from geartrain.tuning.auto.strategy import format_choice
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +83,7 @@ OUTPUT_NAMES = (*_HISTORY_NAMES, MODEL_DIR, WEIGHTS_DIR)
 """What a run without a target writes into its folder."""
 
 
-def execute(run: Run, options: RunOptions, preflight: Preflight) -> RunResult:
+def execute(run: BaseRun, options: RunOptions, preflight: Preflight, backend_type: type[Backend]) -> RunResult:
     """Train `run`, save its files in `options.out`, and return its result with the model.
 
     Under a launcher, all processes call this. The first one evaluates the logs and writes the result.
@@ -96,18 +94,18 @@ def execute(run: Run, options: RunOptions, preflight: Preflight) -> RunResult:
     """
     launch = current_launch(run.engine)
     with ExitStack() as stack:
-        engines = stack.enter_context(closing(create_engines([run], options)))
+        backend = stack.enter_context(backend_type.open(run, options))
         folder = options.out
         if folder is None and options.keep_model:
             folder = _temporary_folder(launch, preflight.disks, stack)
-        setup = describe_run(run, options, engines, "train")
-        callbacks = stack.enter_context(closing(RunCallbacks(run, options, preflight)))
-        with launch.together(), report_user_errors(), collect_missing_dtypes() as dtype_notes:
-            result, logs = _train(run, options, preflight, setup, engines, folder, callbacks)
-        result = result.replace(notes=(*result.notes, *dtype_notes))
+        setup = describe_run(run, options, backend, "train")
+        callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
+        with launch.together(), report_user_errors():
+            result, logs = _train(run, options, preflight, setup, backend, folder, callbacks)
+        result = result.replace(notes=(*result.notes, *backend.notes()))
         saved = launch.on_rank_zero(lambda: callbacks.finish(save_result(result, options, logs)))
         with launch.together():  # all must have read a temporary folder before it is deleted
-            return with_models(saved, training_task(run), options, folder)
+            return with_models(saved, run.training_task(), options, folder)
 
 
 def _temporary_folder(launch: LaunchedJob, disks: Disks, stack: ExitStack) -> Path:
@@ -143,24 +141,23 @@ def shared_temporary_folder(launch: LaunchedJob, stack: ExitStack, parent: Path 
 
 
 def _train(
-    run: Run,
+    run: BaseRun,
     options: RunOptions,
     preflight: Preflight,
     setup: RunSetup,
-    engines: EngineFactory,
+    backend: Backend,
     folder: Path | None,
     callbacks: RunCallbacks,
 ) -> tuple[RunResult, dict[str, bytes]]:
     """Return the run's result and the contents of its log files. `folder` receives the weights, if they are kept."""
-    prepared = prepare_training(run, options, preflight, engines)
+    prepared = prepare_training(run, options, preflight, backend)
     trainer = replace(prepared.trainer, max_trace_entries=MAX_TRACE_ENTRIES)
-    if prepared.choice is None:
+    if not prepared.choice:
         trainer = replace(trainer, hint_after=_HINT_AFTER_SECONDS)
-    engine = engine_for(run, engines)
     result = initial_result(setup, run, options, preflight, prepared)
     with start_run(run, trainer, result, options, preflight, callbacks) as trainer:
         try:
-            record = run_ranks(run, trainer, engine, options, folder if options.keep_model else None)
+            record = run_ranks(run, trainer, backend, options, folder if options.keep_model else None)
         except RunError as error:
             if is_interruption(error):
                 raise KeyboardInterrupt(describe_interruption(options.out)) from None
@@ -186,7 +183,12 @@ def _train(
 
 @contextmanager
 def start_run(
-    run: Run, trainer: Trainer, result: RunResult, options: RunOptions, preflight: Preflight, callbacks: RunCallbacks
+    run: BaseRun,
+    trainer: Trainer,
+    result: RunResult,
+    options: RunOptions,
+    preflight: Preflight,
+    callbacks: RunCallbacks,
 ) -> Iterator[Trainer]:
     """Begin the run's output, and yield `trainer` with its callbacks and progress display.
 
@@ -211,7 +213,7 @@ def is_interruption(error: RunError) -> bool:
 
 
 def evaluate_record(
-    result: RunResult, record: RunRecord, run: Run, options: RunOptions
+    result: RunResult, record: RunRecord, run: BaseRun, options: RunOptions
 ) -> tuple[RunResult, dict[str, bytes]]:
     """Return `result` with what the ranks have measured, and the contents of the run's log files."""
     traced = traced_part(record)
@@ -245,13 +247,13 @@ def evaluate_record(
 
 
 def initial_result(
-    setup: RunSetup, run: Run, options: RunOptions, preflight: Preflight, prepared: PreparedRun
+    setup: RunSetup, run: BaseRun, options: RunOptions, preflight: Preflight, prepared: PreparedRun
 ) -> RunResult:
     """Return the result as it stands before the first step, with the history up to the checkpoint of a resumed run."""
     result = RunResult(setup=setup, notes=(*preflight.notes, *prepared.notes), versions=software_versions())
-    if prepared.choice is not None:
+    if prepared.choice:
         strategy = prepared.trainer.strategy
-        result = result.replace(chosen=str(strategy), choice=prepared.choice.lines())
+        result = result.replace(chosen=str(strategy), choice=prepared.choice)
         result = result.with_setup(effect=strategy.effect, steps_per_period=strategy.steps_per_period)
     result = result.with_warnings(preflight.warnings)
     if preflight.start is None or options.out is None or not preflight.disks.is_leader(current_launch(run.engine).rank):
@@ -279,7 +281,7 @@ def begin_output(options: RunOptions, preflight: Preflight) -> None:
 
 
 def run_ranks(
-    run: Run, trainer: Trainer, engine: Engine, options: RunOptions, weights_parent: Path | None
+    run: BaseRun, trainer: Trainer, backend: Backend, options: RunOptions, weights_parent: Path | None
 ) -> RunRecord:
     """Run `trainer` on all ranks. Raises `RunError`, with the record so far, unless it ran to its end."""
     launch = current_launch(run.engine)
@@ -293,14 +295,7 @@ def run_ranks(
                 target_weights_folder=weights_parent.absolute() / TARGET_WEIGHTS_DIR,
             )
         try:
-            record = engine.run(
-                trainer,
-                run.cluster,
-                workers=run.workers,
-                services=tuple(trainer.services(run.workers)),
-                seed=trainer.seed,
-                meta=run.workload is not None,
-            )
+            record = backend.run_ranks(trainer)
             with launch.together():  # inside the block, so that unfinished weights never replace earlier ones
                 if launch.rank == 0 or record.interrupted:
                     check_finished(record)
@@ -337,7 +332,7 @@ def data_notes(record: RunRecord) -> list[str]:
     return [*dict.fromkeys(notes), *uneven_epochs_notes(epochs)]
 
 
-def _pace_notes(record: RunRecord, run: Run) -> list[str]:
+def _pace_notes(record: RunRecord, run: BaseRun) -> list[str]:
     """Return a note on the steps that the workers had time for, if periods end by time."""
     if not (run.strategy.can_skip_steps and run.strategy.requirements.dynamic_batch_size):
         return []

@@ -1,4 +1,4 @@
-"""`RunOptions`: how to execute a `Run`, as opposed to what it trains and where."""
+"""`RunOptions`: how to execute a run, as opposed to what it trains and where."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from geartrain.common.storage import is_in_memory, is_remote, parse_location, re
 from geartrain.common.units import parse_time
 from geartrain.run.arguments import argument_type_error, check_positive_number, check_target, require_int
 from geartrain.run.config import DEFAULT_CHECKPOINT_EVERY, OPTION_SPECS, TrainingOptions, option_values
-from geartrain.run.run import Run
+from geartrain.run.run import BaseRun
 from geartrain.runtime.quorum.lighthouse import import_torchft, parse_address
 from geartrain.training.callbacks import Callback, CallbackLike, StepMetrics
 from geartrain.training.early_stopping import StoppingTargets
@@ -201,11 +201,11 @@ class RunOptions(TrainingOptions):
                 Option("engine", "real"),
             )
 
-    def simulates_on_gpu(self, run: Run) -> bool:
+    def simulates_on_gpu(self, run: BaseRun) -> bool:
         """Return whether `run` is simulated, and computes its values on this machine's GPU."""
         return run.engine == "simulated" and self.device not in (None, "cpu")
 
-    def _check_lighthouse(self, run: Run) -> None:
+    def _check_lighthouse(self, run: BaseRun) -> None:
         parse_address(self.lighthouse)
         if run.engine != "real":
             raise ConfigurationError("{} applies only to {}", Option("lighthouse"), Option("engine", "real"))
@@ -216,7 +216,7 @@ class RunOptions(TrainingOptions):
                 Option("steps"),
                 Option("epochs"),
             )
-        if run.cluster.batch_split == "speed":
+        if run.splits_by_speed:
             raise ConfigurationError(
                 "with {}, each host has its own batch, so {} has none to split between them\n"
                 "  give {}, and a slow host less {}; or end each period by time, as in\n"
@@ -230,17 +230,9 @@ class RunOptions(TrainingOptions):
             check_can_join_quorum(run.strategy, run.task, run.workers)
         import_torchft()
 
-    def check(self, run: Run) -> None:
+    def check(self, run: BaseRun) -> None:
         """Raise `ConfigurationError` if an option does not apply to `run`."""
-        if run.workload and (self.checkpoint_every or self.targets):
-            raise ConfigurationError(
-                "a workload is simulated for timing only: it has no checkpoints, loss or metric, so leave out "
-                "{}, {}, {} and {}",
-                Option("checkpoint_every"),
-                Option("target_loss"),
-                Option("target_metric"),
-                Option("evaluate_every"),
-            )
+        run.check_options(self)
         self._check_folder()
         for tracker in self.trackers:
             tracker.check()
@@ -258,23 +250,6 @@ class RunOptions(TrainingOptions):
             self._check_lighthouse(run)
         if self.compile and run.engine != "real":
             raise ConfigurationError("{} applies only to {}", Option("compile", True), Option("engine", "real"))
-        if self.device and run.engine == "emulated":
-            raise ConfigurationError(
-                "{} does not apply to {}, which computes on the CPU; the devices are those of {}",
-                Option("device", self.device),
-                Option("engine", "emulated"),
-                Option("cluster"),
-            )
-        if self.simulates_on_gpu(run):
-            from geartrain.simulator.simulated.accelerator import check_device
-
-            if run.task is None:
-                raise ConfigurationError(
-                    "{} has no effect on a workload, which computes nothing; the devices are those of {}",
-                    Option("device", self.device),
-                    Option("cluster"),
-                )
-            check_device(str(self.device))
 
 
 def as_folder(out: str | Path | None, *, allow_url: bool = False) -> Path | None:

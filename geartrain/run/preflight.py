@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from geartrain.simulator.workload.spec import Workload
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.training.checkpoint.files import CheckpointMetadata
 
@@ -20,7 +19,6 @@ class Preflight:
         notes: What to show before the run, and to keep with its result.
         warnings: What qualifies the result's first line; see `RunResult.warnings`.
         config_file: The text of the config file that repeats the training, if one is saved.
-        traced: The task's training step, which a comparison traces once for all its runs.
     """
 
     start: CheckpointMetadata | None = None
@@ -29,7 +27,6 @@ class Preflight:
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     config_file: str | None = None
-    traced: Workload | None = None
 
     def with_notes(self, *notes: str) -> Preflight:
         """Return a copy with further notes."""

@@ -1,4 +1,4 @@
-"""Turns a `Run` and its options into a validated `Trainer`, and describes them for the result."""
+"""Turns a run and its options into a validated `Trainer`, and describes them for the result."""
 
 from __future__ import annotations
 
@@ -9,32 +9,19 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.options import Option
 from geartrain.run.arguments import format_task
-from geartrain.run.engines import EngineFactory
+from geartrain.run.backend import Backend
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
 from geartrain.run.resume import CHECKPOINT_DIR
-from geartrain.run.run import Run
-from geartrain.runtime.base import Engine
+from geartrain.run.run import BaseRun
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
-from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, Roofline
-from geartrain.simulator.costs.resolution import needs_workload, resolve_with_costs
-from geartrain.simulator.costs.terms import set_node_speeds
-from geartrain.simulator.graph.framework_overhead import with_framework_timing
-from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework
-from geartrain.simulator.models.workload_cache import task_workload_if_traceable
-from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.simulator.timing_only.task import TimingOnlyTask
-from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.checkpoint.frozen import check_same_base, find_rebuilt_parameters, omitted_checksums
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.checkpoint.serialization import read_state
-from geartrain.training.core.framework import EAGER
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import check_batch_size
 from geartrain.training.results.run_result import RunCommand, RunSetup
@@ -44,10 +31,6 @@ from geartrain.training.task_host import QuorumConfig
 from geartrain.training.trace.run_files import to_jsonable
 from geartrain.training.trace.step_times import WARMUP_STEPS
 from geartrain.training.trainer import Trainer
-from geartrain.tuning.auto.choice import Choice
-from geartrain.tuning.auto.run_choice import Chooser
-from geartrain.tuning.auto.strategy import Auto
-from geartrain.tuning.layout_search.base import LayoutSearch
 
 
 @dataclass(frozen=True)
@@ -56,51 +39,34 @@ class PreparedRun:
 
     Attributes:
         trainer: What every rank runs. Its strategy has all automatic options resolved.
-        placement: Where the ranks run, and how the batch is split among them.
         notes: What the user should know about the choices made.
-        choice: What `auto` has chosen and why, or None for any other strategy.
+        choice: See `Resolution`.
     """
 
     trainer: Trainer
-    placement: Placement
     notes: tuple[str, ...]
-    choice: Choice | None = None
+    choice: dict[str, str]
 
 
-def training_task(run: Run) -> Task:
-    """Return the task that the ranks run. For a workload, it replays the shapes on meta tensors."""
-    if run.task is not None:
-        return run.task
-    assert run.workload is not None, "a run has a workload or a task"
-    return TimingOnlyTask(run.workload)
-
-
-def place(run: Run) -> Placement:
-    """Place the run's workers and servers on its cluster. Raises `PlacementError` if they do not fit."""
-    return Placement(run.cluster, run.workers, tuple(run.strategy.roles(run.workers).services))
-
-
-def prepare_training(run: Run, options: RunOptions, preflight: Preflight, engines: EngineFactory) -> PreparedRun:
-    """`prepare` a run whose model is wanted. Its task is traced only if the strategy or the cluster needs that."""
+def prepare_training(run: BaseRun, options: RunOptions, preflight: Preflight, backend: Backend) -> PreparedRun:
+    """`prepare` a run whose model is wanted."""
     checkpoints = checkpoint_config(run, options, preflight)
-    prepared = prepare(run, options, preflight, engines, _traced_step(run), checkpoints)
+    prepared = prepare(run, options, preflight, backend, checkpoints)
     # The training losses of diverging replicas say little about the model that merges them.
     replicas_diverge = prepared.trainer.strategy.effect in ("local", "gossip")
     return replace(prepared, trainer=replace(prepared.trainer, evaluate_training_set=replicas_diverge))
 
 
 def prepare(
-    run: Run,
+    run: BaseRun,
     options: RunOptions,
     preflight: Preflight,
-    engines: EngineFactory,
-    workload: Workload | None,
+    backend: Backend,
     checkpoints: CheckpointConfig | None,
 ) -> PreparedRun:
     """Resolve the strategy and build the trainer. Raises `ConfigurationError` if they do not fit the task.
 
     Args:
-        workload: The description of a training step, or None if there is none.
         checkpoints: Where and when to save checkpoints, or None to save none.
     """
     check_batch_size(run.strategy, run.workers, run.batch)
@@ -110,38 +76,15 @@ def prepare(
             Option("steps", options.steps) if options.epochs is None else Option("epochs", options.epochs),
             preflight.start.step,
         )
-    task = training_task(run)
+    task = run.training_task()
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    placement = place(run)
-    formula_compute = formula_compute_model(run, engines)
-    set_node_speeds(placement, workload, run.batch, formula_compute)
-    if run.engine == "simulated":
-        choice_compute = formula_compute
-    else:
-        choice_compute = _default_compute_model(run)
     quorum = _quorum_config(options, preflight)
-    strategy = run.strategy
-    choice = None
-    if isinstance(strategy, Auto):
-        chooser = Chooser(
-            auto=strategy,
-            run=run,
-            options=options,
-            task=task,
-            workload=workload,
-            placement=placement,
-            compute_model=choice_compute,
-            engine=engine_for(run, engines),
-            quorum=quorum,
-        )
-        choice = chooser.choose(preflight.start)
-        strategy = choice.strategy
-        placement.speeds = choice.speeds or placement.speeds
-        if checkpoints is not None:
-            checkpoints = replace(checkpoints, worker_speeds=choice.speeds)
-    strategy = resolve_with_costs(strategy, workload, placement, run.batch, choice_compute, task)
+    resolution = backend.resolve(task, preflight.start, quorum)
+    strategy = resolution.strategy
+    if checkpoints is not None and resolution.saves_speeds:
+        checkpoints = replace(checkpoints, worker_speeds=resolution.speeds)
     if strategy.needs_dense_gradients:
         reject_sparse_gradients(build_meta_model(task), str(strategy))
 
@@ -167,8 +110,8 @@ def prepare(
         disks=preflight.disks,
         targets=options.targets,
         plateau_mode=mode,
-        worker_speeds=placement.speeds,
-        measures_speeds=_measures_speeds(run) and not (choice and choice.speeds),
+        worker_speeds=resolution.speeds,
+        measures_speeds=resolution.measures_speeds,
         num_clients=0 if preflight.start is None else _saved_clients(preflight.start, task),
         quorum=quorum,
     )
@@ -181,19 +124,10 @@ def prepare(
     notes = list(task.notes)
     if options.lighthouse is not None:
         notes.append(f"the workers, batch, losses and times are those of this host in the job of {options.lighthouse}")
-    if isinstance(run.strategy, LayoutSearch):
-        target = run.cluster.name
-        if target == LOCAL_CLUSTER_NAME:
-            target = f"this machine's CPU cores; describe GPUs with {Option('cluster')}"
-        notes.append(f"{run.strategy.name} chose {strategy} for {target}")
+    notes += resolution.notes
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
         notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
-    return PreparedRun(trainer, placement, tuple(notes), choice)
-
-
-def _measures_speeds(run: Run) -> bool:
-    """Return whether the batch is split by speeds that no description of the cluster gives."""
-    return run.cluster.batch_split == "speed" and run.engine == "real" and run.cluster.name == LOCAL_CLUSTER_NAME
+    return PreparedRun(trainer, tuple(notes), resolution.choice)
 
 
 def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
@@ -215,24 +149,14 @@ def _quorum_config(options: RunOptions, preflight: Preflight) -> QuorumConfig | 
     return QuorumConfig(lighthouse=options.lighthouse, timeout=parse_timeout(options.timeout), seed=seed)
 
 
-def _checkpoint_label(run: Run) -> str:
+def _checkpoint_label(run: BaseRun) -> str:
     """Return what must not change on resume. The optimizer's own state shows a new learning rate, which may."""
     if run.task is None:
         return run.subject
     return format_task(run.task, hyperparameters=False)
 
 
-def _traced_step(run: Run) -> Workload | None:
-    """Return the description of a training step, or None if the task cannot be traced or nothing needs it."""
-    if run.task is None:
-        return run.workload
-    has_automatic_options = needs_workload(run.strategy)
-    if has_automatic_options or (run.cluster.batch_split == "speed" and not _measures_speeds(run)):
-        return task_workload_if_traceable(run.task)
-    return None  # tracing is slow
-
-
-def checkpoint_config(run: Run, options: RunOptions, preflight: Preflight) -> CheckpointConfig | None:
+def checkpoint_config(run: BaseRun, options: RunOptions, preflight: Preflight) -> CheckpointConfig | None:
     """Return the checkpoints that `options` ask for, and one of the last step. None if the run has no folder."""
     if options.out is None:
         return None
@@ -250,12 +174,12 @@ def checkpoint_config(run: Run, options: RunOptions, preflight: Preflight) -> Ch
     )
 
 
-def checkpoint_retention(run: Run, options: RunOptions) -> Retention:
+def checkpoint_retention(run: BaseRun, options: RunOptions) -> Retention:
     """Return which checkpoints `options` keep."""
     return Retention(
         last=options.keep_checkpoints,
         best_metric=options.keep_best,
-        lower_is_better=is_lower_better(options.keep_best or "", training_task(run).lower_is_better),
+        lower_is_better=is_lower_better(options.keep_best or "", run.training_task().lower_is_better),
     )
 
 
@@ -273,57 +197,23 @@ def _rebuilt_parameters(task: Task, options: RunOptions, preflight: Preflight) -
     return rebuilt
 
 
-# --- compute models ---
-
-
-def _framework(run: Run) -> FrameworkProfile:
-    """Return the run's training framework. Only a timing-only simulation can model one other than geartrain."""
-    if run.workload is None:
-        return load_framework("eager")
-    return load_framework(run.strategy.framework or EAGER)
-
-
-def _default_compute_model(run: Run) -> ComputeModel:
-    """Return the estimator of operator times that `predict` uses unless it is given another."""
-    return with_framework_timing(DEFAULT_COMPUTE, _framework(run), run.cluster.nodes[0].device)
-
-
-def formula_compute_model(run: Run, engines: EngineFactory) -> ComputeModel:
-    """Return the estimator of operator times for the analytical model: the default if the run uses it too."""
-    if engines.uses_default_compute(run.cluster):
-        return _default_compute_model(run)
-    return Roofline()
-
-
-def engine_for(run: Run, engines: EngineFactory) -> Engine:
-    """Return the engine that executes `run`, with the timing of its training framework."""
-    engine = engines(run.cluster)
-    if (
-        isinstance(engine, SimulatedEngine)
-        and engines.uses_default_compute(run.cluster)
-        and not _framework(run).is_eager
-    ):
-        return engine.with_compute(_default_compute_model(run))
-    return engine
-
-
 # --- the parts of the result that need no training ---
 
 
-def describe_run(run: Run, options: RunOptions, engines: EngineFactory, command: RunCommand) -> RunSetup:
+def describe_run(run: BaseRun, options: RunOptions, backend: Backend, command: RunCommand) -> RunSetup:
     """Return everything that determines the run's result, in the form in which it is saved."""
-    task = training_task(run)
+    task = run.training_task()
     strategy = run.strategy
     strategy_fields: dict[str, object] = {}
     if is_dataclass(strategy):
         strategy_fields = {field.name: getattr(strategy, field.name) for field in fields(strategy)}
     if strategy.framework is not None:
         strategy_fields["framework"] = str(strategy.framework)
+    location = backend.describe()
     config = {
         "strategy_fields": strategy_fields,
-        "cluster": run.cluster.model_dump(mode="json"),
+        **location.config,
         "services": [service.name for service in strategy.roles(run.workers).services],
-        "compute": engines.compute_model_name(run.cluster),
         "evaluate_every": options.evaluate_every,
         "charge_evaluation": options.charge_evaluation,
         "checkpoint_every": options.checkpoint_every,
@@ -335,7 +225,7 @@ def describe_run(run: Run, options: RunOptions, engines: EngineFactory, command:
         command=command,
         strategy=str(strategy),
         engine=run.engine,
-        cluster=run.cluster.name,
+        cluster=location.cluster,
         workers=run.workers,
         batch=run.batch,
         task=task.name,
@@ -351,7 +241,7 @@ def describe_run(run: Run, options: RunOptions, engines: EngineFactory, command:
         target_loss=options.target_loss,
         target_metric=options.target_metric,
         lower_is_better=tuple(sorted(task.lower_is_better)),
-        injects_faults=bool(run.cluster.events),
+        injects_faults=location.injects_faults,
         is_own_baseline=task.kind is not None and task.kind.exclusive,
         has_clients=has_clients(task),
         config=to_jsonable(config),

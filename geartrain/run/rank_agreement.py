@@ -20,7 +20,7 @@ from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.run.options import RunOptions
-from geartrain.run.run import Run, unchecked_copy
+from geartrain.run.run import BaseRun, RunT, unchecked_copy
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task, data_sources, with_train_data_as_shard
@@ -43,7 +43,7 @@ _DATA_ADVICE = (
 )
 
 
-def agree_on_runs(runs: Sequence[Run], options: RunOptions) -> list[Run]:
+def agree_on_runs(runs: Sequence[RunT], options: RunOptions) -> list[RunT]:
     """Compare runs of one task between the processes of the launch, and return them ready to train there.
 
     Raises:
@@ -121,11 +121,11 @@ def _check_overwrite(launch: LaunchedJob, options: RunOptions) -> None:
         )
 
 
-def _describe_options(runs: Sequence[Run], options: RunOptions) -> dict[str, str]:
+def _describe_options(runs: Sequence[BaseRun], options: RunOptions) -> dict[str, str]:
     values: dict[str, object] = {"task": runs[0].subject}
     for name in ("strategy", "workers", "batch"):
         values[name] = ", ".join(str(getattr(run, name)) for run in runs)
-    values["batch_split"] = runs[0].cluster.batch_split
+    values["batch_split"] = "speed" if runs[0].splits_by_speed else "equal"
     for option in fields(options):
         if option.name not in _OPTIONS_OF_ONE_PROCESS:
             values[option.name] = getattr(options, option.name)
@@ -141,13 +141,13 @@ def _read_samples(source: DataSource) -> list[int]:
         return fingerprint([source.load(torch.tensor(indices))])
 
 
-def _check_all_shards_are_read(num_shards: int, runs: Sequence[Run], source: DataSource) -> None:
+def _check_all_shards_are_read(num_shards: int, runs: Sequence[BaseRun], source: DataSource) -> None:
     """Raise `TaskError` unless each run trains on the stream of every process."""
     for run in runs:
         shards = {run.strategy.data_shard(rank, run.workers)[0] for rank in range(run.workers)}
         if len(shards) < num_shards:
             problem = f"{run.strategy} with {run.workers} worker(s) reads only {len(shards)} of them"
-        elif source.split_batch is not None or run.cluster.batch_split == "speed":
+        elif source.split_batch is not None or run.splits_by_speed:
             problem = "with split_batch, or batches that are split by speed, each worker must read those of others"
         else:
             continue

@@ -1,235 +1,93 @@
-"""`Run`, the immutable description of a training run on which the rest of the API is built."""
+"""Immutable descriptions of a run: what it trains, with which strategy, and on how many workers."""
 
 from __future__ import annotations
 
 import copy
-import pkgutil
-from collections.abc import Iterable, Sequence
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
-from itertools import product
-from typing import TYPE_CHECKING, Literal, get_args
+from typing import TYPE_CHECKING, Literal, TypeVar
 
-from geartrain.common.aliases import accepts_ranks
-from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.options import Option
-from geartrain.common.parts import part_entry_points
-from geartrain.run import arguments
-from geartrain.run.arguments import MEASURED_COMPUTE_MODEL, ClusterLike, StrategyLike, TaskLike, WorkloadLike
-from geartrain.simulator.cluster import Cluster
-from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME as LOCAL_CLUSTER_NAME
-from geartrain.simulator.compute.models import ComputeModel
-from geartrain.simulator.prediction.run_spec import RunSpec
-from geartrain.simulator.workload.spec import Workload, WorkloadSpec
-from geartrain.simulator.workload.transforms import with_tf32_convolutions
-from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
-from geartrain.training.core.framework import FrameworkSpec
+from geartrain.run.arguments import check_batch_split, format_task
 from geartrain.training.core.strategy import Strategy, check_task_kind
-from geartrain.tuning.layout_search.base import LayoutSearch
 
 if TYPE_CHECKING:
-    from geartrain.simulator.prediction.prediction import Prediction
+    from geartrain.run.options import RunOptions
     from geartrain.training.task.definition import Task
 
 EngineName = Literal["emulated", "real", "simulated"]
 
 
-@dataclass(frozen=True, kw_only=True, init=False, repr=False)
-class Run:
-    """A training run, defined by a model, a cluster, a strategy and a number of workers.
+@dataclass(frozen=True, kw_only=True)
+class BaseRun(ABC):
+    """What the training library knows about a run. The simulator's subclass adds a cluster and a compute model.
 
-    Arguments accept names, objects and, where applicable, file paths. They are validated on construction, except that
-    the cluster's capacity is checked only when the run is used.
-
-    Args:
-        workload: A model for timing only, without weights or data: "resnet50", "gpt2:dtype=bf16", "hf:ID",
-            "FILE.py:FUNCTION", a `geartrain.Model`, or a module with an `example_input_array`.
-        task: A model with data to actually train, instead of a workload: "digits", "FILE.py:NAME", or a `Task`.
-        cluster: A preset ("ethernet-10g"), a TOML file, or a `Cluster`. Default: this machine.
-        gpu: Instead of `cluster`, typical servers of a GPU, such as "h100". "8xh100" also gives `workers`.
-        strategy: For example "dasgd:period=4" or `geartrain.DaSGD(period=4)`. Default: "ddp", or "single" for
-            one worker.
+    Attributes:
+        task: The model and its data. None in a simulation that only measures time.
         workers: Number of training ranks, not counting servers.
-        batch: Global batch size. Default: 32 per worker.
-        engine: "simulated" runs in virtual time, "real" runs local processes, and "emulated" runs local processes over
-            links throttled to match the cluster.
-        compute: Compute model: "fitted", "roofline", "measured", "constant:10 us", "profile:FILE", or a
-            `ComputeModel`. Default in simulation: "measured" for a task on the cluster "local", otherwise "fitted".
-            Other engines default to real time.
-        batch_split: "equal" splits each batch evenly, "speed" in proportion to device speed. Default: the cluster
-            file's value, otherwise "equal".
-        framework: Training framework to predict for, such as "megatron" or "torchtitan:compile=true". Default: the
-            strategy's `framework` option, otherwise eager PyTorch.
-
-    Example:
-        >>> Run(workload="resnet50", cluster="ethernet-10g", workers=2)
-        Run(workload='resnet50', cluster='ethernet-10g', strategy='ddp', workers=2, batch=64)
+        batch: Global batch size.
     """
 
-    workload: Workload | None
     task: Task | None = field(hash=False)  # user-defined tasks may be unhashable
-    cluster: Cluster
     strategy: Strategy
     workers: int
     batch: int
     engine: EngineName
-    compute: str | ComputeModel | None
-    framework: FrameworkSpec | None
 
-    @accepts_ranks
-    def __init__(
-        self,
-        *,
-        workers: int | None = None,
-        workload: WorkloadLike | None = None,
-        task: TaskLike | None = None,
-        cluster: ClusterLike | None = None,
-        gpu: str | None = None,
-        strategy: StrategyLike | None = None,
-        batch: int | None = None,
-        engine: str = "simulated",
-        compute: str | ComputeModel | None = None,
-        batch_split: str | None = None,
-        framework: str | FrameworkSpec | None = None,
-    ) -> None:
-        if (task is None) == (workload is None):
-            raise ConfigurationError(
-                "give either {} or {}, e.g. {} or {}",
-                Option("task"),
-                Option("workload"),
-                Option("task", "digits"),
-                Option("workload", "resnet50"),
-            )
-        if gpu is not None:
-            gpu, workers = arguments.split_gpu_count(gpu, workers)
-        if workers is None:
-            raise ConfigurationError("give {}, or a count like {}", Option("workers"), Option("gpu", "8xh100"))
-        workers = arguments.resolve_worker_count(workers)
-        cluster = arguments.resolve_cluster(arguments.resolve_cluster_or_gpu(cluster, gpu, workers), batch_split)
-        batch_per_worker = DEFAULT_BATCH_PER_WORKER
-        if task is not None:
-            task = arguments.resolve_task(task)
-            batch_per_worker = task.batch_per_worker
-        if workload is not None:
-            workload = arguments.resolve_workload(workload, cluster)
-        if strategy is None:
-            general_default = "single" if workers == 1 else "ddp"
-            strategy = arguments.default_strategies(task, general_default)[0]
-        if compute is None and engine == "simulated":
-            compute = arguments.default_compute_model(task, cluster)
-        values = {
-            "workload": workload,
-            "task": task,
-            "cluster": cluster,
-            "strategy": arguments.resolve_strategy(strategy),
-            "workers": workers,
-            "batch": batch_per_worker * workers if batch is None else arguments.validate_batch_size(batch),
-            "engine": engine,
-            "compute": compute,
-            "framework": None if framework is None else arguments.resolve_framework(framework),
-        }
-        for name, value in values.items():
-            object.__setattr__(self, name, value)
-
+    def __post_init__(self) -> None:
         check_task_kind(self.strategy, self.task)
-        self._check_engine()
         if self.task is not None and self.strategy.local_epochs is not None:
             from geartrain.training.rounds import with_period_of_epochs  # imports PyTorch
 
-            object.__setattr__(self, "strategy", with_period_of_epochs(self.strategy, self.task, workers, self.batch))
-        # It is loaded again when it is used. A mistake should not wait until then.
-        measures_task = compute == MEASURED_COMPUTE_MODEL and task is not None
-        if compute is not None and not measures_task:
-            arguments.resolve_compute_model(compute)
-
-    def _check_engine(self) -> None:
-        """Raise `ConfigurationError` if the engine is unknown or incompatible with the other arguments."""
-        if self.engine not in get_args(EngineName):
-            raise UnknownNameError("engine", self.engine, get_args(EngineName))
-        if self.engine == "simulated":
-            return
-        engine = Option("engine", self.engine)
-        simulated = Option("engine", "simulated")
-        is_local = self.cluster.name == LOCAL_CLUSTER_NAME
-        if self.workload:
-            raise ConfigurationError(
-                "{} has no weights or data, so it can only be simulated; use {}, or {}",
-                Option("workload", self.subject),
-                simulated,
-                Option("task"),
-            )
-        if self.engine == "emulated":
-            if is_local:
-                raise ConfigurationError(
-                    "{} builds another cluster's links on this machine: give {}, e.g. ethernet-1g",
-                    engine,
-                    Option("cluster"),
-                )
-            return
-        # A layout search needs a description of the real devices and links.
-        if not is_local and not isinstance(self.strategy, LayoutSearch):
-            raise ConfigurationError(
-                "{} runs on this machine, not on {!r}; leave out {}, or use {}",
-                engine,
-                self.cluster.name,
-                Option("cluster"),
-                simulated,
-            )
-        if self.compute is not None:
-            raise ConfigurationError(
-                "{} estimates compute time in simulations; {} measures it, so leave it out", Option("compute"), engine
-            )
+            strategy = with_period_of_epochs(self.strategy, self.task, self.workers, self.batch)
+            object.__setattr__(self, "strategy", strategy)
 
     @property
     def subject(self) -> str:
-        """The name of the workload or task, with its options."""
-        return self.workload.name if self.workload else arguments.format_task(self.task)
+        """The name of the task, with its options."""
+        return format_task(self.task)
 
-    def __repr__(self) -> str:
-        shown = {
-            "workload" if self.workload else "task": self.subject,
-            "cluster": self.cluster.name,
-            "strategy": str(self.strategy),
-            "workers": self.workers,
-            "batch": self.batch,
-        }
-        if self.engine != "simulated":
-            shown["engine"] = self.engine
-        if self.compute is not None and str(self.compute) != arguments.default_compute_model(self.task, self.cluster):
-            shown["compute"] = str(self.compute)
-        if self.framework:
-            shown["framework"] = str(self.framework)
-        return f"Run({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+    @property
+    @abstractmethod
+    def splits_by_speed(self) -> bool:
+        """Whether each worker's share of the batch is proportional to its speed."""
 
-    def to_spec(self) -> RunSpec:
-        """Convert this run to a `RunSpec`, the input of performance prediction, tracing its model if needed."""
-        return to_run_specs([self])[0]
+    @abstractmethod
+    def training_task(self) -> Task:
+        """Return the task that the ranks run."""
 
-    def predict(self, *, simulate: bool = False) -> Prediction:
-        """Predict a step's time, memory, energy and cost, its bottleneck, and which changes would help.
-
-        Args:
-            simulate: Simulate a few steps on meta tensors instead of using the analytical model.
-
-        Raises:
-            PlacementError: If the cluster has too few devices.
-            StrategyError: If the strategy cannot train this model.
-
-        Example:
-            >>> run = Run(workload="resnet50", cluster="ethernet-10g", workers=2)
-            >>> round(run.predict().step_time, 4)
-            0.1399
-        """
-        from geartrain.simulator.prediction.estimate import predict_one  # slow to import
-
-        prediction = predict_one(self.to_spec(), simulated=simulate)
-        # Advice needs a search for better jobs, which is not in the core. The planner registers it.
-        for reference in part_entry_points("geartrain.explanations").values():
-            explain = pkgutil.resolve_name(reference)
-            prediction = explain(prediction)
-        return prediction
+    def check_options(self, options: RunOptions) -> None:
+        """Raise `ConfigurationError` if an option does not apply to this kind of run."""
+        return
 
 
-def unchecked_copy(run: Run, **changes: object) -> Run:
+@dataclass(frozen=True, kw_only=True)
+class RealRun(BaseRun):
+    """A run on real processes: those of the launcher, or else new ones on this machine.
+
+    Attributes:
+        batch_split: "equal" or "speed".
+    """
+
+    task: Task = field(hash=False)
+    engine: EngineName = "real"
+    batch_split: str = "equal"
+
+    def __post_init__(self) -> None:
+        check_batch_split(self.batch_split)
+        super().__post_init__()
+
+    @property
+    def splits_by_speed(self) -> bool:
+        return self.batch_split == "speed"
+
+    def training_task(self) -> Task:
+        return self.task
+
+
+RunT = TypeVar("RunT", bound=BaseRun)
+
+
+def unchecked_copy(run: RunT, **changes: object) -> RunT:
     """Return a variant of `run` for internal use, such as its baseline. `changes` must be resolved objects.
 
     `dataclasses.replace` would apply the checks on what users may ask for, which a variant need not pass.
@@ -238,127 +96,3 @@ def unchecked_copy(run: Run, **changes: object) -> Run:
     for name, value in changes.items():
         object.__setattr__(variant, name, value)
     return variant
-
-
-def expand_run_grid(
-    *,
-    workload: WorkloadLike | None = None,
-    task: TaskLike | None = None,
-    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL_CLUSTER_NAME,
-    strategies: StrategyLike | Iterable[StrategyLike] | None = None,
-    workers: int | Iterable[int],
-    batch: int | None = None,
-    batch_per_worker: int | None = None,
-    engine: str = "simulated",
-    compute: str | ComputeModel | None = None,
-    batch_split: str | None = None,
-    framework: str | FrameworkSpec | None = None,
-    general_defaults: Sequence[str] = (),
-) -> list[Run]:
-    """Return a `Run` for each combination of cluster, worker count and strategy, nested in that order.
-
-    Args:
-        general_defaults: The strategies to run if `strategies` is None, unless the task has its own.
-    """
-    if batch is not None and batch_per_worker is not None:
-        raise ConfigurationError(
-            "{} is the total over all workers, {} that of each: give one of them",
-            Option("batch"),
-            Option("batch_per_worker"),
-        )
-    if batch_per_worker is not None:
-        batch_per_worker = arguments.validate_batch_size(batch_per_worker)
-    if task is not None:
-        task = arguments.resolve_task(task)
-    if strategies is None and general_defaults:
-        strategies = arguments.default_strategies(task, *general_defaults)
-    strategy_list: Sequence[Strategy | None] = [None]
-    if strategies is not None:
-        strategy_list = arguments.resolve_strategies(strategies)
-    # A module is traced once. A name is resolved for each cluster, whose devices determine its defaults.
-    if workload is not None and not isinstance(workload, str | WorkloadSpec):
-        workload = arguments.resolve_workload(workload)
-    clusters = arguments.resolve_clusters(cluster)
-    worker_counts = arguments.resolve_worker_counts(workers)
-
-    runs = []
-    for resolved_cluster, count, strategy in product(clusters, worker_counts, strategy_list):
-        if batch_per_worker is not None:
-            batch = batch_per_worker * count
-        runs.append(
-            Run(
-                workload=workload,
-                task=task,
-                cluster=resolved_cluster,
-                strategy=strategy,
-                workers=count,
-                batch=batch,
-                engine=engine,
-                compute=compute,
-                batch_split=batch_split,
-                framework=framework,
-            )
-        )
-    return runs
-
-
-def to_run_specs(runs: Sequence[Run]) -> list[RunSpec]:
-    """Convert runs to `RunSpec`s for prediction. Each task is traced and measured only once."""
-    # By the task's identity, because user-defined tasks may be unhashable.
-    traced: dict[int, Workload] = {}
-    measured: dict[int, ComputeModel] = {}
-    specs = []
-    for run in runs:
-        task = run.task
-        workload = run.workload
-        if task is not None:
-            if id(task) not in traced:
-                traced[id(task)] = _trace_task(task)
-            workload = traced[id(task)]
-            if workload.dtype == "fp32" and all("tf32" in group.device.flops for group in run.cluster.nodes):
-                workload = with_tf32_convolutions(workload)
-        assert workload is not None, "a run has a workload or a task"
-
-        compute = run.compute
-        if compute is None:
-            compute = arguments.default_compute_model(task, run.cluster)
-        if compute == MEASURED_COMPUTE_MODEL and task is not None:
-            if id(task) not in measured:
-                measured[id(task)] = _measure_task(task, runs)
-            compute = measured[id(task)]
-        specs.append(
-            RunSpec(
-                workload=workload,
-                cluster=run.cluster,
-                strategy=run.strategy,
-                ranks=run.workers,
-                batch=run.batch,
-                compute_model=arguments.resolve_compute_model(compute),
-                framework=run.framework,
-            )
-        )
-    return specs
-
-
-def local_batch_sizes(run: Run) -> set[int]:
-    """Return the local batch sizes of an even split: one value, or two if the batch does not divide."""
-    smaller, remainder = divmod(run.batch, run.workers)
-    sizes = {smaller, smaller + 1} if remainder else {smaller}
-    return sizes - {0}
-
-
-def _trace_task(task: Task) -> Workload:
-    from geartrain.simulator.models.workload_cache import cached_task_workload  # slow to import
-
-    return cached_task_workload(task, 0)
-
-
-def _measure_task(task: Task, runs: Sequence[Run]) -> ComputeModel:
-    """Time the task's operators on this machine, at the local batch sizes of all `runs` that train it."""
-    from geartrain.simulator.calibration.op_timing import measure_op_timing_table  # slow to import
-
-    sizes = set()
-    for run in runs:
-        if run.task is task:
-            sizes |= local_batch_sizes(run)
-    return arguments.resolve_compute_model(MEASURED_COMPUTE_MODEL, lambda: measure_op_timing_table(task, sorted(sizes)))

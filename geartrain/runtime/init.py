@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-
 from geartrain.runtime.real.script_context import script_context
+from geartrain.runtime.thread_ranks import thread_rank_context
 from geartrain.training.core.context import Context
 from geartrain.training.core.quorum import Quorum
 
@@ -31,7 +30,7 @@ def init(*, lighthouse: str | None = None) -> Context:
         print(ctx.rank, ctx.num_workers, ctx.device)
     """
     global _lighthouse
-    ctx = _current_simulated_rank_context() or script_context()
+    ctx = thread_rank_context() or script_context()
     lighthouse = lighthouse or _lighthouse  # also for a new context, after a library has replaced the default group
     if lighthouse is not None and ctx.quorum is None:
         ctx.join_quorum(lighthouse)
@@ -42,15 +41,3 @@ def init(*, lighthouse: str | None = None) -> Context:
 def script_quorum() -> Quorum | None:
     """Return the quorum that the script has joined with `init`. If it has not, this initializes nothing."""
     return None if _lighthouse is None else init().quorum
-
-
-def _current_simulated_rank_context() -> Context | None:
-    if "geartrain.simulator.simulated" not in sys.modules:  # always imported in a simulation
-        return None
-    from geartrain.simulator.simulated.discrete_event.scheduler import current_sim_thread
-
-    sim_thread = current_sim_thread()
-    if sim_thread is not None:  # a simulated rank thread, which already has a context
-        context: Context = sim_thread.state.rank.context
-        return context
-    return None

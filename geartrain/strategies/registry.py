@@ -16,6 +16,7 @@ from typing import Any
 
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.common.input_files import read_toml, record_input_file
+from geartrain.common.parts import part_entry_points
 from geartrain.common.plugins import PluginRegistry
 from geartrain.common.usercode.loader import load_user_class
 from geartrain.training.core.strategy import Strategy
@@ -46,7 +47,7 @@ class StrategyEntry:
 _CORE_STRATEGIES = {
     "single": "geartrain.strategies.data_parallel.single:Single",
     "ddp": "geartrain.strategies.data_parallel.ddp:DDP",
-    "auto": "geartrain.tuning.auto.strategy:Auto",
+    **part_entry_points("geartrain.automatic_strategies"),  # a group of its own, so that listings show `auto` here
     "fsdp": "geartrain.strategies.model_parallel.fsdp:FSDP",
     "tensor_parallel": "geartrain.strategies.model_parallel.tensor_parallel:TensorParallel",
     "pipeline": "geartrain.strategies.model_parallel.pipeline:Pipeline",
@@ -166,6 +167,11 @@ def check_strategy_name(name: str) -> None:
     """Raise `UnknownNameError` or `StrategyError` unless `name` is registered or an alias. No built-in is imported."""
     if name in STRATEGY_ALIASES or name in STRATEGY_REGISTRY:
         return
+    if name == "auto":
+        raise StrategyError(
+            "the strategy 'auto' needs geartrain's simulator and tuning packages, which this installation lacks\n"
+            "  install the complete package, or name a strategy, such as ddp, diloco or fsdp"
+        )
     if name.lower() == "deepspeed":
         raise StrategyError(
             f"{name!r} is a framework with several strategies\n"

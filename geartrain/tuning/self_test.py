@@ -32,16 +32,17 @@ from geartrain.common.output_files import make_folder, wrap_write_errors, write_
 from geartrain.common.parts import part_entry_points
 from geartrain.common.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.common.units import format_time
-from geartrain.run.arguments import resolve_cluster_or_gpu, resolve_worker_count
-from geartrain.run.engines import select_device
+from geartrain.run.arguments import resolve_worker_count
+from geartrain.run.device import select_device
 from geartrain.run.execute import shared_temporary_folder
-from geartrain.run.run import Run
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.runtime.quorum.lighthouse import loopback_lighthouse
 from geartrain.runtime.quorum.loopback_hosts import run_as_hosts
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.prediction.estimate import predict_one
+from geartrain.simulator.runs.arguments import resolve_cluster_or_gpu
+from geartrain.simulator.runs.run import Run
 from geartrain.train import default_num_workers, train
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.task.definition import Task

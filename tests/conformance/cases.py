@@ -9,8 +9,8 @@ from pathlib import Path
 
 import geartrain
 from geartrain.common.errors import StrategyError
-from geartrain.runtime.base import Engine
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.engine import Engine, RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.training.core.strategy import Strategy, TrainingEffect
@@ -190,7 +190,7 @@ _add_cases_of_papers()
 def real_engine() -> Engine:
     from geartrain.runtime.real.engine import RealEngine  # its processes need what only this engine imports
 
-    return RealEngine()
+    return RealEngineAdapter(RealEngine())
 
 
 def check_applies(name: str, check: str) -> bool:

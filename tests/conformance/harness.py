@@ -4,12 +4,12 @@ import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
-from geartrain.runtime.base import Engine
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import resolve_with_costs
+from geartrain.simulator.engine import Engine
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.simulated_cost import traffic_per_step
 from geartrain.simulator.step_cost import Traffic

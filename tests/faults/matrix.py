@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 
 from geartrain.common.errors import RunError
-from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.emulated.engine import EmulatedEngine
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -27,6 +26,7 @@ from geartrain.training.checkpoint.files import latest_checkpoint, list_checkpoi
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trainer import Trainer
+from tests.engines import real_engine
 from tests.faults.task import DAMAGED, FULL_DISK, RANK, SLOW_STEP_SECONDS, STEP, FaultyTask
 
 CLUSTER, WORKERS, STEPS = load_cluster("ethernet-1g"), 3, 8
@@ -34,7 +34,7 @@ TIMEOUT = 8.0
 MAX_DETECTION_SECONDS = 15.0
 """Seconds allowed from a fault to the end of the run, beyond its own work, with `TIMEOUT`."""
 
-ENGINES = {"real": RealEngine, "emulated": EmulatedEngine, "simulated": SimulatedEngine}
+ENGINES = {"real": real_engine, "emulated": EmulatedEngine, "simulated": SimulatedEngine}
 PROCESS_ENGINES = ("real", "emulated")
 STRATEGIES = (
     "ddp",

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from geartrain.papers.shared.shared_machine import SharedMachine
-from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
+from tests.engines import real_engine
 
 
 def count_in_turns(ctx):
@@ -26,7 +26,7 @@ def count_in_turns(ctx):
 
 
 @pytest.mark.parametrize(
-    "engine", [SimulatedEngine, pytest.param(RealEngine, marks=[pytest.mark.extended, pytest.mark.multi])]
+    "engine", [SimulatedEngine, pytest.param(real_engine, marks=[pytest.mark.extended, pytest.mark.multi])]
 )
 def test_no_addition_is_lost_or_seen_early(engine):
     results = engine().run(count_in_turns, load_cluster("local"), workers=3).results

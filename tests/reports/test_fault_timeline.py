@@ -4,7 +4,7 @@ from math import inf
 
 from geartrain.reports.fault_timeline import fault_figure
 from geartrain.reports.loader import read_run
-from geartrain.simulator.cluster.fault_schedule import FaultEvent
+from geartrain.training.trace.fault_event import FaultEvent
 from tests.reports.html_helpers import figure_html
 from tests.reports.run_folders import make_record, write_run
 

@@ -12,8 +12,7 @@ import torch
 
 import geartrain
 from geartrain.common.errors import ConfigurationError
-from geartrain.run.engines import RealEngineFactory
-from geartrain.simulator.cluster.files import load_cluster
+from geartrain.run.backend import create_real_engine
 
 FOLDER = Path(__file__).parent / "other_platforms"
 ROOT = Path(__file__).parents[2]
@@ -78,7 +77,7 @@ def fake_gpus(monkeypatch, count):
 )
 def test_real_runs_use_gpus_if_there_are_any(monkeypatch, gpus, requested, device):
     fake_gpus(monkeypatch, gpus)
-    assert RealEngineFactory(None, 0, 4, requested)(load_cluster("local")).device == device
+    assert create_real_engine(None, 4, requested).device == device
 
 
 @pytest.mark.parametrize(("gpus", "requested"), [(2, None), (2, "cuda"), (0, "cuda")])

@@ -7,6 +7,7 @@ import torch.distributed as dist
 from geartrain.common.errors import ConfigurationError
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 
 
@@ -34,7 +35,10 @@ def test_last_dimension_stays_within_a_node():
 def test_real_mesh_matches_simulated_mesh():
     simulated = SimulatedEngine().run(sum_ranks_per_dim, load_cluster("ethernet-10g"), workers=4).results
     assert simulated[1] == ([4.0, 1.0], [[0, 1], [2, 3]], 2)
-    assert RealEngine().run(sum_ranks_per_dim, load_cluster("ethernet-10g"), workers=4).results == simulated
+    assert (
+        RealEngineAdapter(RealEngine()).run(sum_ranks_per_dim, load_cluster("ethernet-10g"), workers=4).results
+        == simulated
+    )
 
 
 def test_one_dimensional_mesh_reuses_worker_group():

@@ -21,12 +21,12 @@ from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.tuning import Timed, step_time
 from geartrain.planning.predict.what_if import get_cluster_value
 from geartrain.reports.charts import ChartAxis
-from geartrain.run.arguments import resolve_cluster
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.spec import Host, LinkSpec, NodeGroup, Star
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.runs.arguments import resolve_cluster
 from geartrain.training.task.definition import Task
 
 # Hydra's example trains twelve models, with 8 or 16 sequences of 512 tokens per step.

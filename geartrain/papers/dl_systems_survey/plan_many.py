@@ -29,8 +29,9 @@ from geartrain.planning.predictor import Predictor, ProgressFn
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.search import search
 from geartrain.planning.types import Plan
-from geartrain.run import arguments
+from geartrain.run.arguments import argument_type_error, require_int
 from geartrain.run.config import option_values, takes_fields_of
+from geartrain.simulator.runs import arguments
 from geartrain.training.trace.run_files import pretty_json
 
 
@@ -138,7 +139,7 @@ def plan_many(trials: _PlanManyArguments) -> PlanManyResult:
     if trials.workload or not (
         isinstance(workloads, list | tuple) and workloads and all(isinstance(name, str) for name in workloads)
     ):
-        raise arguments.argument_type_error("workloads", workloads, 'a list of names, like ["gpt2", "llama3-8b"]')
+        raise argument_type_error("workloads", workloads, 'a list of names, like ["gpt2", "llama3-8b"]')
     completed = _validate_completed_steps(trials.completed_steps, len(workloads), trials.batch)
     gpus = arguments.resolve_gpus(trials.gpu, trials.cluster, trials.workers) if trials.gpu else []
     gpu, workers = gpus[0] if len(gpus) == 1 else ("", None)
@@ -180,7 +181,7 @@ def _validate_completed_steps(steps: Sequence[int] | None, num_trials: int, batc
             "{} needs the {} with which the trials have run", Option("completed_steps"), Option("batch")
         )
     for step in steps:
-        check_int_range(Option("completed_steps"), arguments.require_int("completed_steps", step), minimum=0)
+        check_int_range(Option("completed_steps"), require_int("completed_steps", step), minimum=0)
     return steps
 
 

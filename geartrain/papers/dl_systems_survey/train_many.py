@@ -35,7 +35,6 @@ from geartrain.run.config import (
     option_values,
     takes_fields_of,
 )
-from geartrain.run.engines import EngineFactory, create_engines
 from geartrain.run.execute import (
     begin_output,
     initial_result,
@@ -50,11 +49,13 @@ from geartrain.run.preflight import Preflight
 from geartrain.run.preparation import describe_run, prepare_training
 from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import describe_interruption
-from geartrain.run.run import Run
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
+from geartrain.simulator.runs.backend import ClusterBackend, trace_if_needed
+from geartrain.simulator.runs.engines import EngineFactory, create_engines
+from geartrain.simulator.runs.run import Run
 from geartrain.train import default_num_workers, open_training
 from geartrain.training.checkpoint.disks import shared_storage_error
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
@@ -241,15 +242,16 @@ def _prepare_model(
     name: str, run: Run, options: RunOptions, preflight: Preflight, engines: EngineFactory, stack: ExitStack
 ) -> _Model:
     """Build a model's trainer. Its temporary folders last until `stack` closes."""
-    prepared = prepare_training(run, options, preflight, engines)
+    backend = ClusterBackend(run, options, engines, trace_if_needed(run))
+    prepared = prepare_training(run, options, preflight, backend)
     launch = current_launch(run.engine)
     folder = options.out or shared_temporary_folder(launch, stack)
     # The weights are staged, since it is only known after the run which of the models have finished.
     staging = shared_temporary_folder(launch, stack, folder)
     trainer = replace(prepared.trainer, weights_folder=staging)
     # The tasks may all have the same name. Their own subjects keep a report from ranking them like strategies.
-    setup = describe_run(run, options, engines, "train").model_copy(update={"subject": name})
-    callbacks = stack.enter_context(closing(RunCallbacks(run, options, preflight)))
+    setup = describe_run(run, options, backend, "train").model_copy(update={"subject": name})
+    callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
     return _Model(
         options, preflight, trainer, folder, initial_result(setup, run, options, preflight, prepared), callbacks
     )

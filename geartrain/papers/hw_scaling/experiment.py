@@ -10,12 +10,12 @@ from geartrain.papers.shared.checks import agreement, claimed, gain, needs_hardw
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.reports.charts import ChartAxis
-from geartrain.run.arguments import ClusterLike
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.framework import FrameworkSpec
 

@@ -19,12 +19,12 @@ from geartrain.papers.shared.image_task import (
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.reports.charts import ChartAxis
-from geartrain.run.arguments import resolve_workload
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.spec import LinkSpec, NodeGroup, Star
 from geartrain.simulator.models.tracing.model_preset import classification_loss
 from geartrain.simulator.models.tracing.traceable_model import Model
+from geartrain.simulator.runs.arguments import resolve_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.tasks.models.alexnet import alexnet
 

@@ -18,12 +18,12 @@ from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.run.arguments import resolve_workload
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.analytical import estimate_step_cost
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.runs.arguments import resolve_workload
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options

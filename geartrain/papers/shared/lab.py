@@ -23,17 +23,8 @@ from geartrain.common.progress_reporter import NullProgress, ProgressReporter
 from geartrain.papers.shared.fingerprint import option_values, run_values, shorten, strategy_fingerprint, task_values
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.planning.types import PlanRequest
-from geartrain.run.arguments import (
-    ClusterLike,
-    StrategyLike,
-    TaskLike,
-    WorkloadLike,
-    resolve_cluster,
-    resolve_task,
-    resolve_workload,
-)
+from geartrain.run.arguments import StrategyLike, TaskLike, resolve_task
 from geartrain.run.options import RunOptions
-from geartrain.run.run import Run
 from geartrain.simulator.cluster import Cluster, Placement
 from geartrain.simulator.cluster.overrides import NodeOverride
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
@@ -41,6 +32,8 @@ from geartrain.simulator.prediction.analytical import estimate_step_cost
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import simulate
+from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_cluster, resolve_workload
+from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
 from geartrain.training.batch_split import even_split_size
 from geartrain.training.core.strategy import Strategy

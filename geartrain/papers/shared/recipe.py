@@ -14,7 +14,7 @@ from geartrain.papers.shared.findings import LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.reports.charts import ChartAxis
 from geartrain.reports.equal_time import is_tie
-from geartrain.run.arguments import ClusterLike
+from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.strategies import parse
 from geartrain.tasks.scheduled_task import ScheduledTask
 from geartrain.training.task.definition import Task

@@ -17,12 +17,13 @@ from geartrain.planning.job import JobConfig
 from geartrain.planning.predict.prediction_list import Predictions, predict_all
 from geartrain.planning.predict.rescaling import rescale_to_measurement
 from geartrain.planning.settings import is_fine_tune, trainer_framework, with_settings
-from geartrain.run import arguments
 from geartrain.run.arguments import StrategyLike
 from geartrain.run.config import takes_fields_of
-from geartrain.run.run import LOCAL_CLUSTER_NAME, expand_run_grid, to_run_specs
 from geartrain.simulator.cluster import typical_cluster
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.runs import arguments
+from geartrain.simulator.runs.run import expand_run_grid, to_run_specs
 from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config
 from geartrain.strategies.registry import FRAMEWORK_CONFIG_SUFFIXES
 from geartrain.training.core.strategy_parser import split_strategy_list

@@ -17,13 +17,14 @@ from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, Swe
 from geartrain.planning.sweep.grid import job_at
 from geartrain.planning.sweep.result import Sweep
 from geartrain.planning.sweep.runner import run_sweep
-from geartrain.run import arguments
-from geartrain.run.arguments import WorkloadLike
+from geartrain.run.arguments import argument_type_error, resolve_task
 from geartrain.run.config import takes_fields_of
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.assumptions import describe_assumptions
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import simulate as predict_by_simulation
+from geartrain.simulator.runs import arguments
+from geartrain.simulator.runs.arguments import WorkloadLike
 from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy_options import changed_options, option_types
 
@@ -72,7 +73,7 @@ def sweep(options: _SweepOptions) -> Sweep:
     specs = [build_prediction_specs(job_at(job, last))[0] for job in jobs]
     task_warnings = []
     if options.task is not None:
-        task = arguments.resolve_task(options.task)
+        task = resolve_task(options.task)
         for spec in specs:
             task_warnings += [f"for {spec.strategy}, {line}." for line in spec.strategy.warnings_for_task(task)]
     return Sweep(
@@ -126,7 +127,7 @@ def _format_sweep_axes(vary: str | list[str] | Mapping[str, str | Iterable[AxisV
     if isinstance(vary, list) and all(isinstance(item, str) for item in vary):
         return vary
     if not isinstance(vary, Mapping):
-        raise arguments.argument_type_error(
+        raise argument_type_error(
             "vary", vary, 'what varies and its values, like {"links.bandwidth": "1Gbit/s..100Gbit/s"}'
         )
     return [

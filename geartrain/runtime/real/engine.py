@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 import torch
 from torch.distributed.rendezvous import rendezvous
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.runtime.base import Engine, check_faults_supported
+from geartrain.common.resource_limits import check_int_range
 from geartrain.runtime.launch.host_discovery import assign_devices
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.local_launcher import launch
@@ -23,18 +23,15 @@ from geartrain.runtime.launch.torch_settings import TorchSettings, threads_per_r
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.in_process import run_in_process
 from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
-from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.cluster.spec import Cluster
 from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement
+from geartrain.training.core.services import ServicePlacement, default_nodes, rank_roles
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.trace.rank_log import RunRecord
 
 DeviceType = Literal["cpu", "cuda"]
 
 
-class RealEngine(Engine):
+class RealEngine:
     """Runs ranks as processes on this host, with the caller's PyTorch settings and an equal share of its cores.
 
     A lone rank runs in the calling process, unless `isolated` is set.
@@ -45,11 +42,8 @@ class RealEngine(Engine):
         isolated: Give every rank a new process and one thread, for measurements that must not depend on the caller.
 
     Example:
-        record = RealEngine().run(main, load_cluster("ethernet-1g"), workers=2)
+        record = RealEngine().run(main, workers=2)
     """
-
-    name: ClassVar[str] = "real"
-    capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "gpu"})
 
     def __init__(
         self,
@@ -64,29 +58,33 @@ class RealEngine(Engine):
     def run(
         self,
         main: Callable[[Context], Any],
-        cluster: Cluster,
         *,
         workers: int,
         services: Sequence[ServicePlacement] = (),
         seed: int = 0,
-        meta: bool = False,
+        nodes: Sequence[int] | None = None,
     ) -> RunRecord:
-        """Run `main` in real time. `cluster` determines only which ranks share a node."""
-        if meta:
-            raise ConfigurationError(
-                "the real engine needs real tensors and cannot run with meta=True; use the simulated engine for that"
-            )
-        check_faults_supported(cluster, self.name)
-        placement = Placement(cluster, workers, services)
-        size = placement.num_ranks
+        """Run `main(ctx)` on every worker and service, and return their logs and results.
+
+        After Ctrl-C, the record so far is returned with `interrupted` set.
+
+        Args:
+            nodes: The node index that each rank sees, to try a multi-node layout on one machine.
+                Default: see `default_nodes`.
+
+        Raises:
+            RunError: If a rank fails or hangs, or if the ranks' collectives do not match.
+        """
+        check_int_range("workers", workers, minimum=1)
+        size = workers + len(services)
         devices = assign_devices(workers, (0,) * size, [_visible_devices()] * size)
         layout = RankLayout(
-            roles=tuple(placement.role(rank) for rank in range(size)),
-            nodes=placement.nodes,
+            roles=rank_roles(workers, services),
+            nodes=default_nodes(workers, services) if nodes is None else tuple(nodes),
             devices=self._select_devices(devices, workers),
             seed=seed,
             timeout=self.timeout,
-            on_local_cluster=placement.cluster.name == LOCAL_CLUSTER_NAME,
+            on_local_cluster=nodes is None,
         )
         if size == 1 and not self.isolated:
             return run_in_process(main, layout)

@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -18,7 +18,6 @@ import torch.distributed as dist
 from geartrain.common.errors import GeartrainError, PreemptedError, RankFailed, RunError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat import make_prefix_store
-from geartrain.runtime.base import Engine, check_faults_supported
 from geartrain.runtime.launch.launch import LaunchedJob
 from geartrain.runtime.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.runtime.launch.preemption import save_when_signalled
@@ -27,10 +26,8 @@ from geartrain.runtime.launch.signals import SignalReceived
 from geartrain.runtime.launch.watchdog.rank_watchdog import RankWatchdog
 from geartrain.runtime.real.context import RealContext
 from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.cluster.spec import Cluster
 from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement
+from geartrain.training.core.services import ServicePlacement, rank_roles
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trace.rank_log import RankLog, RunRecord
@@ -45,16 +42,13 @@ class RankOutcome:
     has_received_ctrl_c: bool = False
 
 
-class LaunchedEngine(Engine):
+class LaunchedEngine:
     """Runs one rank in this process. Workers are the first ranks of the launch, servers follow, and the rest waits.
 
     Args:
         device: "cuda" or "cpu".
         timeout: Seconds without progress on any rank before raising `RankFailed`.
     """
-
-    name: ClassVar[str] = "real"
-    capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "gpu"})
 
     def __init__(self, launch: LaunchedJob, device: str, timeout: float) -> None:
         self._launch = launch
@@ -64,23 +58,19 @@ class LaunchedEngine(Engine):
     def run(
         self,
         main: Callable[[Context], Any],
-        cluster: Cluster,
         *,
         workers: int,
         services: Sequence[ServicePlacement] = (),
         seed: int = 0,
-        meta: bool = False,
     ) -> RunRecord:
         """Run this process's own `main`. All processes must call this; only the first one's record has the logs."""
         launch = self._launch
         topology = launch.topology
-        assert topology is not None and not meta, "`Run` rejects workloads on the real engine"
-        check_faults_supported(cluster, self.name)
+        assert topology is not None, "a launched job has a topology"
         launch.check_size(workers, len(services))
-        placement = Placement(cluster, workers, services)
-        size = placement.num_ranks
+        size = workers + len(services)
         layout = RankLayout(
-            roles=tuple(placement.role(rank) for rank in range(size)),
+            roles=rank_roles(workers, services),
             nodes=topology.machine_by_rank[:size],
             devices=topology.assign_devices(workers, size) if self._device == "cuda" else (None,) * size,
             seed=seed,
@@ -104,11 +94,11 @@ class LaunchedEngine(Engine):
         outcomes = self._launch.gather(outcome)
         is_interrupted = self._launch.on_rank_zero(lambda: any(each.has_received_ctrl_c for each in outcomes))
         return RunRecord(
-            engine=self.name,
+            engine="real",
             logs=[each.log for each in outcomes[:size]],
             results=[each.result for each in outcomes[:size]],
             wall=time.monotonic() - begin,
-            virtual="virtual_time" in self.capabilities,
+            virtual=False,
             interrupted="SIGINT" if is_interrupted else None,
         )
 

@@ -4,7 +4,7 @@ Recorded fields:
 
     key        (group, "c", n) for the n-th collective of a group, (group, "p", source, destination, tag, n) for a
                message; sources and destinations are group ranks
-    nbytes     what this rank sends by gloo's algorithm of that collective (`GLOO_ALGORITHMS`), payload only
+    nbytes     what this rank sends by gloo's algorithm of that collective (see `gloo_traffic.py`), payload only
     posted     when the rank entered the operation
     done       when the rank saw that it was complete: exact when it waited for it; otherwise at the next operation
                that it posts to the group, so never too early
@@ -25,7 +25,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import lru_cache
 from typing import Any, Literal
 
 import torch
@@ -45,7 +44,7 @@ from geartrain.common.torch_compat import (
 )
 from geartrain.common.torch_compat.process_groups import coalesce_batches_of_forwarding_groups
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-from geartrain.simulator.network.collectives import plan_collective
+from geartrain.runtime.real.gloo_traffic import estimate_gloo_traffic
 from geartrain.training.trace.rank_log import BlockedInterval, CommOp
 
 _UNUSED_TAG = 2**31 - 1
@@ -58,23 +57,6 @@ these gives its messages a tag other than 0, which both ends know. Servers, whic
 """
 
 _NO_TIMEOUT = timedelta(days=365)
-
-GLOO_ALGORITHMS: dict[str, tuple[tuple[str, str], ...]] = {
-    "all_reduce": (("all_reduce", "ring"),),
-    "reduce_scatter": (("all_reduce", "ring"),),
-    "all_gather": (("all_gather", "ring"),),
-    "broadcast": (("broadcast", "tree"),),
-    "reduce": (("reduce_scatter", "ring"), ("gather", "linear")),
-    "gather": (("gather", "linear"),),
-    "scatter": (("scatter", "linear"),),
-    "all_to_all": (("all_to_all", "pairwise"),),
-    "barrier": (("barrier", "dissemination"),),
-}
-"""The `(collective, algorithm)` phases that model gloo's implementation of each collective.
-
-Checked against the bytes on the loopback device for 2, 3 and 4 ranks and buffers of 10 MB (PyTorch 2.13): equal within
-0.3 % for all but `reduce`, which sends more than its two parts (2.1, 3.2, 4.1 buffers in all, against 1.5, 2.7, 3.8).
-"""
 
 
 def collective_payload_size(call: CollectiveCall, size: int) -> tuple[int, int]:
@@ -99,20 +81,6 @@ def collective_payload_size(call: CollectiveCall, size: int) -> tuple[int, int]:
 
 def _nbytes(tensors: Sequence[Tensor]) -> int:
     return sum(tensor.nbytes for tensor in tensors)
-
-
-@lru_cache(maxsize=1024)
-def estimate_gloo_traffic(
-    kind: str, size: int, rank: int, nbytes: int, element_size: int, root: int
-) -> tuple[int, int]:
-    """Return the bytes and messages that a group rank sends under gloo's algorithm."""
-    total = 0
-    messages = 0
-    for phase, algorithm in GLOO_ALGORITHMS[kind]:
-        plan = plan_collective(phase, size, nbytes, element_size=element_size, root=root, algorithm=algorithm)
-        total += plan.sent[rank]
-        messages += plan.messages[rank]
-    return total, messages
 
 
 def connect_nccl(group: RecordingGroup, device: torch.device) -> None:

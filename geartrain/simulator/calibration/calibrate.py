@@ -32,6 +32,7 @@ from geartrain.simulator.calibration.result import Calibration
 from geartrain.simulator.calibration.stages import stage_progress
 from geartrain.simulator.cluster import Cluster, Placement, load_cluster, local_cluster
 from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.trace.emulation_accuracy import describe_emulation_accuracy
 
@@ -156,7 +157,9 @@ def _open_runner(engine: str, cluster: Cluster | None, workers: int | None) -> I
         yield _launcher_runner(engine, workers)
         return
     if cluster is None:
-        yield EngineBenchmarkRunner(RealEngine(isolated=True), local_cluster(), workers or _DEFAULT_LOCAL_WORKERS)
+        yield EngineBenchmarkRunner(
+            RealEngineAdapter(RealEngine(isolated=True)), local_cluster(), workers or _DEFAULT_LOCAL_WORKERS
+        )
         return
     workers = workers or _default_workers(cluster)
     Placement(cluster, workers)  # fail early if there are more ranks than devices

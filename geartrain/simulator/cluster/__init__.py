@@ -33,8 +33,8 @@ from geartrain.simulator.cluster.spec import (
     Transport,
     TwoLevelTopology,
 )
-from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX, Link, Route, Topology, build_topology
-from geartrain.training.core.services import ServicePlacement
+from geartrain.simulator.cluster.topology import Link, Route, Topology, build_topology
+from geartrain.training.core.services import SWITCH_NODE_INDEX, ServicePlacement
 
 __all__ = [
     "FaultAction",

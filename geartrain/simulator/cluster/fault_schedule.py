@@ -22,6 +22,7 @@ from geartrain.simulator.cluster.fault_targets import FaultTarget, resolve_fault
 from geartrain.simulator.cluster.injected_faults import MEMBERSHIP_FAULTS, FaultAction, FaultKind, InjectedFault
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
+from geartrain.training.trace.fault_event import FaultEvent
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,24 +33,6 @@ class FaultOccurrence:
     until: float
     target: FaultTarget
     action: FaultAction
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FaultEvent:
-    """An injected fault that occurred during a run.
-
-    Attributes:
-        begin, end: Seconds on the run's clock. `end` is infinite for a permanent fault.
-        what: Action as written in the cluster file, e.g. "slows to 0.3 for 10 s".
-        where: Affected node or link, e.g. "node-3".
-        ranks: Affected ranks, if the fault names nodes.
-    """
-
-    begin: float
-    end: float
-    what: str
-    where: str
-    ranks: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.measurements import CollectiveTimeCurve
 from geartrain.simulator.cluster.overrides import Straggler
 from geartrain.simulator.cluster.spec import Cluster, Host, Matrix, NodeGroup, Star, TwoLevelTopology
-from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX, Link, Route, build_topology, switched_routes
-from geartrain.training.core.services import ServicePlacement
+from geartrain.simulator.cluster.topology import Link, Route, build_topology, switched_routes
+from geartrain.training.core.services import SWITCH_NODE_INDEX, ServicePlacement
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,9 +19,7 @@ from numpy.typing import NDArray
 
 from geartrain.common.errors import ClusterError, PlacementError
 from geartrain.simulator.cluster.spec import Cluster, LinkSpec, Matrix, Star, SwitchedTopology, TwoLevelTopology
-
-SWITCH_NODE_INDEX = -1
-"""Pseudo node index of the central switch (the core, if there are several leaf switches)."""
+from geartrain.training.core.services import SWITCH_NODE_INDEX
 
 
 class Link(NamedTuple):

@@ -14,7 +14,6 @@ from typing import Any, ClassVar
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.options import Option
-from geartrain.runtime.base import Engine, check_faults_supported
 from geartrain.runtime.launch.child_processes import KILL_GRACE_SECONDS
 from geartrain.runtime.launch.local_launcher import (
     FORK_SERVER_MODULE,
@@ -32,7 +31,6 @@ from geartrain.runtime.real.rank import RankLayout
 from geartrain.simulator.cluster.fault_schedule import FaultSchedule, list_fault_events
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
-from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.simulator.compute.host_work import host_resources_per_rank
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.emulated import supervisor_client, traffic_shaping
@@ -48,8 +46,9 @@ from geartrain.simulator.emulated.spawn import (
     make_child_process_specs,
 )
 from geartrain.simulator.emulated.supervisor_messages import EmulatedRunResult
+from geartrain.simulator.engine import Engine, check_faults_supported
 from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement
+from geartrain.training.core.services import SWITCH_NODE_INDEX, ServicePlacement
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.trace.rank_log import RunRecord
 

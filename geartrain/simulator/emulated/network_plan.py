@@ -24,7 +24,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_size
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster, LinkSpec, Matrix, Star, SwitchedTopology, TwoLevelTopology
-from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX, Link
+from geartrain.simulator.cluster.topology import Link
+from geartrain.training.core.services import SWITCH_NODE_INDEX
 
 DEFAULT_MTU = 9000  # if the cluster gives none; large packets minimize host overhead
 ETHERNET_HEADER_BYTES = 14

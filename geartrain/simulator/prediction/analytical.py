@@ -12,12 +12,11 @@ from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.prediction.prediction import Prediction
-from geartrain.simulator.prediction.run_spec import ChoosesShares, RunSpec
+from geartrain.simulator.prediction.run_spec import ChoosesShares, RunSpec, SearchesLayout
 from geartrain.simulator.prediction.simulated_cost import simulate_step_cost
 from geartrain.simulator.rank_memory import RankMemory
 from geartrain.simulator.step_cost import Cost
 from geartrain.training.core.strategy import Strategy
-from geartrain.tuning.layout_search.base import LayoutSearch
 
 
 def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
@@ -95,6 +94,6 @@ def _evaluate(spec: RunSpec, placement: Placement, costs: CostCache | None) -> E
 def _framework_cost(spec: RunSpec, evaluated: EvaluatedStrategy[Strategy]) -> Cost:
     """Return the cost at the speed of the run's framework, with a note on what a search or `auto` chose."""
     cost = evaluated.cost
-    if isinstance(spec.strategy, LayoutSearch | ChoosesShares):
+    if isinstance(spec.strategy, SearchesLayout | ChoosesShares):
         cost = replace(cost, notes=(f"{spec.strategy.name} chose {evaluated.strategy}", *cost.notes))
     return cost.scale_times(spec.framework_profile.time_scale)

@@ -11,7 +11,6 @@ import numpy as np
 from geartrain.common.errors import UnknownNameError
 from geartrain.common.options import Option
 from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
 from geartrain.simulator.prediction.run_spec import RunSpec
@@ -19,6 +18,7 @@ from geartrain.simulator.rank_memory import RankMemory, most_memory_constrained_
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Kernel, Workload
 from geartrain.training.batch_split import even_split_size
+from geartrain.training.core.services import SWITCH_NODE_INDEX
 
 _MEMORY_PRESSURE_RANGE = (0.88, 0.94)
 _FULL_GPU_SLOWDOWN = 0.06

@@ -28,12 +28,11 @@ from geartrain.simulator.prediction.error_range import (
     load_error_widths,
     weigh_error_causes,
 )
-from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.prediction.run_spec import RunSpec, SearchesLayout
 from geartrain.simulator.rank_memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.strategies import parse
 from geartrain.training.batch_split import even_split_size
 from geartrain.training.trace.run_files import pretty_json
-from geartrain.tuning.layout_search.base import LayoutSearch
 
 Estimator = Literal["analytical model", "simulated"]
 
@@ -301,7 +300,7 @@ def prediction_display_items(
             prefix = f"{run.spec}: " if len(predictions) > 1 else ""
             fields += [Paragraph(prefix + note, "dim", label="Note") for note in run.notes]
         elif len(predictions) == 1 and (
-            isinstance(run.spec.strategy, LayoutSearch) or run.spec.strategy.effect != "exact"
+            isinstance(run.spec.strategy, SearchesLayout) or run.spec.strategy.effect != "exact"
         ):
             fields += [Paragraph(note, label="Note") for note in run.notes[:2]]  # what it chose, or what it drops
     yield from sorted(dict.fromkeys(fields), key=attrgetter("label"))

@@ -32,6 +32,13 @@ _placements: LRUCache[Placement] = LRUCache(8)
 
 
 @runtime_checkable
+class SearchesLayout(Protocol):
+    """A strategy that searches for the fastest parallel layout on the cluster's devices and links."""
+
+    def base_layout(self) -> Strategy: ...
+
+
+@runtime_checkable
 class ChoosesShares(Protocol):
     """A strategy that chooses another one, and the workers' shares of the batch."""
 

@@ -15,15 +15,16 @@ from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import Store, add_group_to_world, make_local_store, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
-from geartrain.runtime.base import Engine
 from geartrain.runtime.launch.signals import save_on_signals
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
+from geartrain.runtime.thread_ranks import set_thread_rank_lookup
 from geartrain.simulator.cluster.fault_schedule import FaultSchedule
 from geartrain.simulator.cluster.fault_targets import resolve_fault_targets
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.engine import Engine
 from geartrain.simulator.simulated.accelerator import (
     AcceleratorOpCosts,
     AcceleratorPool,
@@ -75,6 +76,17 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import including_generator_of
 from geartrain.training.trace.rank_log import RunRecord, Span, StepLogEntry
 from geartrain.training.trainer import Trainer
+
+
+def _current_rank_context() -> Context | None:
+    thread = current_sim_thread()
+    if thread is None:
+        return None
+    context: Context = thread.state.rank.context
+    return context
+
+
+set_thread_rank_lookup(_current_rank_context)
 
 
 class SimulatedEngine(Engine):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from geartrain.simulator.cluster.fault_schedule import FaultEvent
+    from geartrain.training.trace.fault_event import FaultEvent
 
 OpKey = tuple[Any, ...]
 """Identifier of a transfer or collective, equal on all participating ranks.

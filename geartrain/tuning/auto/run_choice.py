@@ -7,18 +7,19 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from geartrain.run.engines import select_device
+from geartrain.run.backend import Resolution
+from geartrain.run.device import select_device
 from geartrain.run.options import RunOptions
-from geartrain.run.run import Run
-from geartrain.runtime.base import Engine
+from geartrain.run.run import BaseRun
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel, Roofline
 from geartrain.simulator.costs.cache import CostCache
 from geartrain.simulator.costs.terms import set_node_speeds
+from geartrain.simulator.runs.backend import ChoiceRequest
+from geartrain.simulator.runs.run import with_cluster
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.core.context import Context
 from geartrain.training.core.exchange_timer import GivesHint, StepSplit
 from geartrain.training.core.membership import Members
@@ -40,43 +41,44 @@ _FLOP_PER_PARAMETER = 6
 """For one sample, in a model that can be neither traced nor timed."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Chooser:
-    """Chooses for one run. Under a launcher, all processes use it at the same point.
+def choose_for_run(request: ChoiceRequest) -> Resolution:
+    """Return the strategy and the batch split that `auto` chooses. Under a launcher, all processes call this."""
+    auto = request.run.strategy
+    assert isinstance(auto, Auto), "this chooser is registered only for auto"
+    choice = _Chooser(auto, request).choose()
+    return Resolution(
+        strategy=choice.strategy, speeds=choice.speeds, saves_speeds=choice.speeds is not None, choice=choice.lines()
+    )
 
-    Attributes:
-        task: What the ranks run.
-        workload: The description of a training step, or None if the task cannot be traced.
-        placement: The workers on the run's cluster.
-        quorum: The job that the run joins as one host, if any.
-    """
+
+@dataclass(frozen=True)
+class _Chooser:
+    """Chooses for one run."""
 
     auto: Auto
-    run: Run
-    options: RunOptions
-    task: Task
-    workload: Workload | None
-    placement: Placement
-    compute_model: ComputeModel
-    engine: Engine
-    quorum: QuorumConfig | None
+    request: ChoiceRequest
 
-    def choose(self, start: CheckpointMetadata | None) -> Choice:
-        """Return the choice: that of the checkpoint `start`, that of the quorum, or a new one."""
+    def choose(self) -> Choice:
+        """Return the choice: that of the checkpoint, that of the quorum, or a new one."""
+        start = self.request.checkpoint
         if start is None:
             return self._choose_anew()
         kept = self.auto.keep(start.run.get("strategy"), RESUMED)
         if start.worker_speeds is None:
             return kept
-        has_same_workers = (start.workers_on_all_disks or start.num_workers) == self.run.workers
+        has_same_workers = (start.workers_on_all_disks or start.num_workers) == self.request.run.workers
         if has_same_workers and len(start.worker_speeds) == max(self._nodes()) + 1:
             return replace(kept, speeds=tuple(start.worker_speeds))
         return replace(kept, speeds=self._choose_anew().speeds)
 
     def _choose_anew(self) -> Choice:
-        run = self.run
-        if run.engine == "simulated" and self.workload is not None:
-            return choose(with_batch_shares(self._job(self.workload, self.placement, self.compute_model, run.batch)))
+        run = self.request.run
+        if run.engine == "simulated" and self.request.workload is not None:
+            return choose(
+                with_batch_shares(
+                    self._job(self.request.workload, self.request.placement, self.request.compute_model, run.batch)
+                )
+            )
 
         launch = current_launch(run.engine)
         nominal = launch.on_rank_zero(self._nominal_hosts)
@@ -87,64 +89,64 @@ class Chooser:
             return Choice(strategy=find_layout(job), headline=reason, reasons={})
 
         program = _HostMeasurement(
-            task=self.task,
+            task=self.request.task,
             samples=math.ceil(run.batch / run.workers),
             times_step=plain.fits_with_margin,
             nominal=None if run.engine == "real" else nominal,
-            quorum=self.quorum,
+            quorum=self.request.quorum,
         )
-        record = self.engine.run(program, run.cluster, workers=run.workers, seed=self.options.seed)
+        record = self.request.engine.run(program, run.cluster, workers=run.workers, seed=self.request.options.seed)
         if record.interrupted:
             raise KeyboardInterrupt(record.interrupted)
         found: Hosts | str = launch.on_rank_zero(lambda: record.results[0])
         if isinstance(found, str):
             return self.auto.keep(found, JOINED)
-        hosts = found if self.quorum is None else with_future_host(found)
+        hosts = found if self.request.quorum is None else with_future_host(found)
         return choose(with_batch_shares(self._job_on(hosts))).with_reason("Measured", hosts.describe())
 
     def _nodes(self) -> tuple[int, ...]:
         """Return the node of each worker, as its context will."""
-        topology = current_launch(self.run.engine).topology
+        topology = current_launch(self.request.run.engine).topology
         if topology is None:
-            return self.placement.nodes
-        return tuple(topology.machine_by_rank[: self.run.workers])
+            return self.request.placement.nodes
+        return tuple(topology.machine_by_rank[: self.request.run.workers])
 
     def _nominal_hosts(self) -> Hosts:
         """Return what is known without measuring: the cluster, or that all devices are like this machine's."""
         nodes = self._nodes()
-        if self.run.engine != "real":
-            return Hosts(nodes=nodes, memory=self.placement.device(0).memory, has_gpus=False)
-        device = torch.device(select_device(self.options.device, self.run.workers))
+        if self.request.run.engine != "real":
+            return Hosts(nodes=nodes, memory=self.request.placement.device(0).memory, has_gpus=False)
+        device = torch.device(select_device(self.request.options.device, self.request.run.workers))
         workers_here = nodes.count(nodes[0]) if current_launch().is_launched else len(nodes)
         return Hosts(nodes=nodes, memory=device_memory(device, workers_here), has_gpus=device.type == "cuda")
 
     def _reason_not_to_measure(self, step_time: float) -> str | None:
-        if self.quorum is not None:  # the others may have chosen already
+        if self.request.quorum is not None:  # the others may have chosen already
             return None
-        if self.run.workers == 1:
+        if self.request.run.workers == 1:
             return "one worker has nothing to exchange"
-        if self.run.engine != "real":
+        if self.request.run.engine != "real":
             return None
         # The estimate means nothing without a trace, and knows neither the loading of data nor a launcher's links.
         # It is trusted only to spare the start of more processes, which a real launch does not need.
         launch = current_launch()
-        if self.workload is None or launch.is_launched:
+        if self.request.workload is None or launch.is_launched:
             step_time = math.inf
-        if _is_too_short(self.options.steps, step_time, _is_on_one_machine(self.run)):
+        if _is_too_short(self.request.options.steps, step_time, _is_on_one_machine(self.request.run)):
             return "the run is too short for measuring to pay"
         return None
 
     def _job_on(self, hosts: Hosts) -> AutoJob:
-        run = self.run
+        run = self.request.run
         cluster = run.cluster
         if run.engine == "real":
             cluster = hosts.cluster()
             if "batch_split" in run.cluster.model_fields_set:
                 cluster = cluster.model_copy(update={"batch_split": run.cluster.batch_split})
-        workload = self.workload
-        compute_model = self.compute_model
+        workload = self.request.workload
+        compute_model = self.request.compute_model
         if workload is None:
-            model = build_meta_model(self.task)
+            model = build_meta_model(self.request.task)
             device = cluster.nodes[0].device
             seconds = _FLOP_PER_PARAMETER * sum(p.numel() for p in model.parameters()) / max(device.flops.values())
             if hosts.step_times is not None:
@@ -153,28 +155,30 @@ class Chooser:
             compute_model = Roofline()
         batch = run.batch
         placement = with_step_times(cluster, hosts, workload, compute_model)
-        if self.quorum is None:
+        if self.request.quorum is None:
             set_node_speeds(placement, workload, batch, compute_model)
         elif hosts.network is not None:  # each host has a batch of its own
             batch = round(hosts.samples * len(hosts.nodes))
         return self._job(workload, placement, compute_model, batch)
 
     def _job(self, workload: Workload, placement: Placement, compute_model: ComputeModel, batch: int) -> AutoJob:
-        is_trained = self.run.task is not None
-        steps = self.options.given_steps or self.options.steps  # a comparison may run it again with more
+        is_trained = self.request.run.task is not None
+        steps = (
+            self.request.options.given_steps or self.request.options.steps
+        )  # a comparison may run it again with more
         return AutoJob(
             workload=workload,
             placement=placement,
             batch=batch,
             compute_model=compute_model,
-            task=self.task if is_trained else None,
+            task=self.request.task if is_trained else None,
             steps=steps if is_trained else None,  # the steps of a workload stand for a long run
             exact=self.auto.exact,
-            in_quorum=self.quorum is not None,
+            in_quorum=self.request.quorum is not None,
         )
 
 
-def hint_notes(run: Run, options: RunOptions, result: RunResult) -> list[str]:
+def hint_notes(run: BaseRun, options: RunOptions, result: RunResult) -> list[str]:
     """Return what `auto` would have gained, if most of the step of the finished run was communication."""
     strategy = run.strategy
     if not isinstance(strategy, GivesHint) or run.task is None or not result.timing.step_time:
@@ -185,7 +189,7 @@ def hint_notes(run: Run, options: RunOptions, result: RunResult) -> list[str]:
         on_gpu=run.engine == "real" and select_device(options.device, run.workers) == "cuda",
     )
     if run.engine == "simulated":
-        split = replace(split, on_gpu=run.cluster.nodes[0].device.efficiency_profile is not None)
+        split = replace(split, on_gpu=with_cluster(run).cluster.nodes[0].device.efficiency_profile is not None)
     is_short = _is_too_short(options.steps, result.timing.step_time, _is_on_one_machine(run))
     if not split.is_mostly_communication or (run.engine == "real" and is_short):
         return []
@@ -193,7 +197,7 @@ def hint_notes(run: Run, options: RunOptions, result: RunResult) -> list[str]:
     return [] if text is None else [text]
 
 
-def _is_on_one_machine(run: Run) -> bool:
+def _is_on_one_machine(run: BaseRun) -> bool:
     topology = current_launch(run.engine).topology
     return topology is None or len(set(topology.machine_by_rank)) == 1
 

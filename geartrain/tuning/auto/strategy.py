@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
+from geartrain.run.choice import format_choice
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import CostBasedChoice
@@ -166,13 +166,6 @@ class AutoCostModel(CostModel):
 
 def _without_choice(state: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in state.items() if key != _CHOICE_KEY}
-
-
-def format_choice(lines: Mapping[str, str]) -> str:
-    """Return `Choice.lines` as they are printed before training."""
-    reasons = [wrap_text(text, f"{label:<9} ") for label, text in lines.items() if label != "Chose"]
-    headline = wrap_text(f"Chose {lines['Chose']}.")
-    return "\n".join([headline, "", *reasons]) if reasons else headline
 
 
 def device_memory(device: torch.device, workers_on_host: int) -> int:

@@ -17,26 +17,21 @@ from geartrain.common.options import Option, on_command_line
 from geartrain.common.os_features import IS_POSIX
 from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
-from geartrain.run.arguments import (
-    ClusterLike,
-    StrategyLike,
-    TaskLike,
-    WorkloadLike,
-    resolve_worker_counts,
-    validate_batch_size,
-)
+from geartrain.run.arguments import StrategyLike, TaskLike, validate_batch_size
 from geartrain.run.config import TrainingOptions
-from geartrain.run.engines import create_engines
 from geartrain.run.options import RunOptions, as_folder
 from geartrain.run.preflight import Preflight
-from geartrain.run.preparation import training_task
 from geartrain.run.rank_agreement import agree_on_runs, check_same
-from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid, unchecked_copy
+from geartrain.run.run import unchecked_copy
 from geartrain.runtime.launch.launch import current_launch, join_launch
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
+from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_worker_counts
+from geartrain.simulator.runs.engines import create_engines
+from geartrain.simulator.runs.run import Run, expand_run_grid
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.dry_run import has_batch_norm, validate_task
@@ -272,7 +267,7 @@ def build_grid(
     check_same(launch, {"seeds": seeds, "lr_scales": lr_scales, "cluster": [run.cluster.name for run in runs]})
     runs = agree_on_runs(runs, options)
     first = runs[0]
-    task = training_task(first)
+    task = first.training_task()
     for workers, batch in dict.fromkeys((run.workers, run.batch) for run in runs):
         if workers <= batch:  # the grid rejects the other case
             task.batches(0, workers, batch, options.seed)  # raises if there are too few samples
@@ -301,7 +296,8 @@ def build_grid(
     return Grid(
         runs=runs,
         options=options,
-        preflight=Preflight(warnings=warnings, traced=first.workload or task_workload_if_traceable(task, options.seed)),
+        preflight=Preflight(warnings=warnings),
+        traced=first.workload or task_workload_if_traceable(task, options.seed),
         engines=create_engines(runs, options, timings_file=options.out / OP_TIMINGS_FILE if options.out else None),
         seeds=seeds,
         lr_scales=lr_scales,

@@ -12,13 +12,15 @@ from typing import Any
 from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_can_start_ranks, check_int_range
-from geartrain.run.engines import EngineFactory
 from geartrain.run.options import SOME_FOLDER, RunOptions
 from geartrain.run.preflight import Preflight
-from geartrain.run.preparation import place
-from geartrain.run.run import Run, unchecked_copy
-from geartrain.runtime.base import check_faults_supported
+from geartrain.run.run import unchecked_copy
 from geartrain.runtime.launch.launch import current_launch
+from geartrain.simulator.engine import check_faults_supported
+from geartrain.simulator.runs.backend import place
+from geartrain.simulator.runs.engines import EngineFactory
+from geartrain.simulator.runs.run import Run
+from geartrain.simulator.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy, check_batch_size, check_supports_meta
 from geartrain.training.core.sync_batch_norm import check_sync_batch_norm
 from geartrain.training.results.run_result import ONE_WORKER, RunSetup
@@ -96,6 +98,7 @@ class Grid:
         runs: They share the task or workload and the engine. Those that differ only in their batch size tune it: the
             strategy is reported at the best one.
         options: The options of all runs. Its `out` is the comparison's folder, with a subfolder for each run.
+        traced: The training step, traced once for all runs. None if the task cannot be traced.
         seeds, lr_scales: The repetitions. Without scales, the learning rate is the task's.
         run_lr_scales: Instead of `lr_scales`, one scale for each of `runs`. It is not searched any further.
         depends_on_split: Whether exact strategies learn otherwise than one worker does, as with batch norm.
@@ -107,6 +110,7 @@ class Grid:
     runs: Sequence[Run]
     options: RunOptions
     preflight: Preflight
+    traced: Workload | None
     engines: EngineFactory
     seeds: Sequence[int] = (0,)
     lr_scales: Sequence[float] = ()
@@ -232,11 +236,10 @@ class Grid:
             evaluate=False,
             progress=False,
         )
-        preflight = Preflight(traced=self.preflight.traced)
         setup = describe_compared_run(alone, options, self.engines)
         if setup.is_own_baseline:  # the name under which the compared runs look it up
             setup = setup.model_copy(update={"strategy": compared.setup.strategy})
-        return Job(alone, options, preflight, setup, is_baseline=True)
+        return Job(alone, options, Preflight(), setup, is_baseline=True)
 
     def check(self) -> None:
         """Raise `ConfigurationError` if an option does not apply, or if any run cannot start."""

@@ -29,7 +29,7 @@ def execute_job(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
     if job.is_baseline:
         return _execute_baseline(grid, job, engines)
     if options.out is None:
-        return measure_run(job.run, options, preflight, engines, engines.amend)
+        return measure_run(job.run, options, preflight, engines, grid.traced, engines.amend)
     launch = current_launch(job.run.engine)
     try:
         with launch.together():
@@ -37,26 +37,25 @@ def execute_job(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
     except ConfigurationError as error:
         # The measurements are still worth printing.
         unsaved = replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False, log_to=())
-        return with_error(measure_run(job.run, unsaved, preflight, engines, engines.amend), str(error))
+        return with_error(measure_run(job.run, unsaved, preflight, engines, grid.traced, engines.amend), str(error))
     if options.resume:
         try:
             with launch.together():
-                found = launch.on_rank_zero(lambda: replace(_find_resume_point(grid, job), traced=None))
-            preflight = replace(found, traced=preflight.traced)
+                preflight = launch.on_rank_zero(partial(_find_resume_point, grid, job))
         except GeartrainError as error:
             return launch.on_rank_zero(partial(failed_result, job, str(error)))
-    return measure_run(job.run, options, preflight, engines, engines.amend)
+    return measure_run(job.run, options, preflight, engines, grid.traced, engines.amend)
 
 
 def _execute_baseline(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
     """Time one worker alone. If the global batch does not fit, it processes the workers' shares one after another."""
-    result = measure_run(job.run, job.options, job.preflight, engines)
+    result = measure_run(job.run, job.options, job.preflight, engines, grid.traced)
     is_too_large = result.memory.shortage or "out of memory" in (result.error or "").lower()
     if not is_too_large or job.setup.is_own_baseline:
         return result
     batch = job.run.batch
     share = max(1, batch // max(run.workers for run in grid.runs if run.batch == batch))
-    result = measure_run(unchecked_copy(job.run, batch=share), job.options, job.preflight, engines)
+    result = measure_run(unchecked_copy(job.run, batch=share), job.options, job.preflight, engines, grid.traced)
     result = result.with_setup(batch=batch)
     return result.with_timing(step_time=result.timing.step_time and result.timing.step_time * batch / share)
 

@@ -11,7 +11,6 @@ from geartrain.common.errors import GeartrainError, NonFiniteLossError, OutputEr
 from geartrain.common.units import format_memory
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.run.callbacks import RunCallbacks
-from geartrain.run.engines import EngineFactory
 from geartrain.run.execute import (
     convert_weights,
     data_notes,
@@ -24,17 +23,21 @@ from geartrain.run.execute import (
 )
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
-from geartrain.run.preparation import checkpoint_config, describe_run, engine_for, formula_compute_model, prepare
+from geartrain.run.preparation import checkpoint_config, describe_run, prepare
 from geartrain.run.resume import describe_interruption
-from geartrain.run.run import Run, unchecked_copy
+from geartrain.run.run import unchecked_copy
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import collect_missing_dtypes
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
 from geartrain.simulator.rank_memory import rank_memory
+from geartrain.simulator.runs.backend import ClusterBackend, formula_compute_model
+from geartrain.simulator.runs.engines import EngineFactory
+from geartrain.simulator.runs.run import Run
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.timing_only.task import TimingOnlyTask
+from geartrain.simulator.workload.spec import Workload
 from geartrain.training.checkpoint.files import merge_earlier_logs
 from geartrain.training.checkpoint.final_model import MODEL_DIR, TARGET_WEIGHTS_DIR, WEIGHTS_DIR
 from geartrain.training.checkpoint.manager import CheckpointConfig
@@ -48,7 +51,7 @@ from geartrain.tuning.conformance.claims import Claims
 
 def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory) -> RunSetup:
     """Return the `RunSetup` of a run that is ranked against others."""
-    setup = describe_run(run, options, engines, "compare")
+    setup = describe_run(run, options, ClusterBackend(run, options, engines), "compare")
     warmup_steps = setup.warmup_steps
     # Where step times are ranked, they must be those of the steady state. A time to target includes all steps.
     if not options.has_target:
@@ -68,6 +71,7 @@ def measure_run(
     options: RunOptions,
     preflight: Preflight,
     engines: EngineFactory,
+    traced: Workload | None,
     amend: Callable[[RunResult], RunResult] | None = None,
 ) -> RunResult:
     """Train or simulate `run`, save its files in `options.out`, and return its result, without the model.
@@ -77,14 +81,16 @@ def measure_run(
 
     Args:
         engines: Those that the runs of the comparison share.
+        traced: See `Grid`.
         amend: Completes the result before it is saved.
     """
     launch = current_launch(run.engine)
     setup = describe_compared_run(run, options, engines)
-    with closing(RunCallbacks(run, options, preflight)) as callbacks:
+    backend = ClusterBackend(run, options, engines, run.workload or traced)
+    with closing(RunCallbacks(run, options, backend)) as callbacks:
         try:
             with launch.together(), report_user_errors(), collect_missing_dtypes() as dtype_notes:
-                result, logs = _measure(run, options, preflight, setup, engines, callbacks)
+                result, logs = _measure(run, options, preflight, setup, backend, callbacks)
             result = result.replace(notes=(*result.notes, *dtype_notes))
         except GeartrainError as error:
             if launch.is_broken:
@@ -101,20 +107,20 @@ def _measure(
     options: RunOptions,
     preflight: Preflight,
     setup: RunSetup,
-    engines: EngineFactory,
+    backend: ClusterBackend,
     callbacks: RunCallbacks,
 ) -> tuple[RunResult, dict[str, bytes]]:
     """Return the run's result and the contents of its log files."""
     launch = current_launch(run.engine)
-    workload = run.workload if run.task is None else preflight.traced
-    prepared = prepare(run, options, preflight, engines, workload, _periodic_checkpoints(run, options, preflight))
+    engines = backend.engines
+    workload = backend.workload
+    prepared = prepare(run, options, preflight, backend, _periodic_checkpoints(run, options, preflight))
     trainer = prepared.trainer
     cost = None
     if workload is not None and CostModel.of(run.strategy).is_analytical:
         cost = CostModel.of(trainer.strategy).step_cost(
-            workload, prepared.placement, run.batch, formula_compute_model(run, engines)
+            workload, backend.placement, run.batch, formula_compute_model(run, engines)
         )
-    engine = engine_for(run, engines)
     result = initial_result(setup, run, options, preflight, prepared)
     if result.chosen is not None:
         result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
@@ -131,7 +137,7 @@ def _measure(
     record: RunRecord | None
     with start_run(run, trainer, result, options, preflight, callbacks) as trainer:
         try:
-            record = run_ranks(run, trainer, engine, options, model_folder)
+            record = run_ranks(run, trainer, backend, options, model_folder)
         except RunError as error:
             if launch.is_broken:
                 if is_interruption(error):
@@ -142,14 +148,14 @@ def _measure(
                 error=str(error), interrupted=is_interruption(error), diverged=isinstance(error, NonFiniteLossError)
             )
     if record is None or launch.rank != 0:
-        return _with_analytical_model(result, run, cost, prepared.placement, engines), {}
+        return _with_analytical_model(result, run, cost, backend.placement, engines), {}
 
     notes = [*callbacks.notes, *record.notes, *data_notes(record)]
     # A comparison resumes only with the same cluster and engine, so the earlier steps count for its times.
     record, log_problems = merge_earlier_logs(record, preflight.start)
     notes += log_problems
     result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
-    result = _with_analytical_model(result, run, cost, prepared.placement, engines)
+    result = _with_analytical_model(result, run, cost, backend.placement, engines)
 
     if model_folder is not None and not result.error:
         try:
@@ -157,7 +163,7 @@ def _measure(
         except RunError as error:
             result = result.replace(error=str(error))  # keep the measurements
     if run.cluster.events and not result.interrupted:
-        result = _with_fault_free_times(result, run, options, preflight, engines)
+        result = _with_fault_free_times(result, run, options, preflight, backend)
     return result, logs
 
 
@@ -231,14 +237,15 @@ def _with_analytical_model(
 
 
 def _with_fault_free_times(
-    result: RunResult, run: Run, options: RunOptions, preflight: Preflight, engines: EngineFactory
+    result: RunResult, run: Run, options: RunOptions, preflight: Preflight, backend: ClusterBackend
 ) -> RunResult:
     """Repeat the run without the cluster's injected faults, and add its times to `result`."""
     healthy = measure_run(
         unchecked_copy(run, cluster=run.cluster.without_faults()),
         replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False, log_to=()),
         replace(preflight, start=None),
-        engines,
+        backend.engines,
+        backend.workload,
     )
     if healthy.interrupted:
         return result.replace(error=healthy.error, interrupted=True)

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import GeartrainError
-from geartrain.run.engines import SimulatedEngineFactory
-from geartrain.runtime.base import Engine
 from geartrain.simulator.cluster import Cluster, ServicePlacement
+from geartrain.simulator.engine import Engine
+from geartrain.simulator.runs.engines import SimulatedEngineFactory
 from geartrain.training.callbacks import Callback, SavedCheckpoint
 from geartrain.training.core.context import Context
 from geartrain.training.results.run_result import RunResult

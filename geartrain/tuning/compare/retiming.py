@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
-from geartrain.run.engines import EngineFactory
-from geartrain.runtime.base import Engine
 from geartrain.simulator.cluster import Cluster, ServicePlacement
+from geartrain.simulator.engine import Engine
+from geartrain.simulator.runs.engines import EngineFactory
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.simulated.replay import RecordedTraining
 from geartrain.training.core.context import Context

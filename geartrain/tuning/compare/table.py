@@ -236,7 +236,7 @@ def equal_time_legend(grid: Grid) -> list[str]:
 def column_legends(grid: Grid, results: Sequence[RunResult]) -> list[str]:
     """Return the definitions of the columns that `runs_table` has with details, and the strategies' own metrics."""
     lines = [LEGEND]
-    if grid.preflight.traced is None:
+    if grid.traced is None:
         lines.append("No prediction: the task cannot be traced. `geartrain predict` shows why.")
     if _any_run_compresses(results):
         lines.append(COMPRESSION_LEGEND)

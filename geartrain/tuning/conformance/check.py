@@ -9,9 +9,19 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
-from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, default_strategies, validate_batch_size
+from geartrain.run.arguments import (
+    StrategyLike,
+    TaskLike,
+    default_strategies,
+    format_task,
+    require_int,
+    resolve_task,
+    resolve_worker_count,
+    validate_batch_size,
+)
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
+from geartrain.simulator.runs import arguments
+from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.training.core.strategy import check_batch_size
 from geartrain.training.task.dry_run import validate_task
 from geartrain.training.task.rng import fork_rng
@@ -59,14 +69,14 @@ def check_strategies(
         >>> check_strategies("digits", strategies="ddp").status
         'passed'
     """
-    workers = arguments.resolve_worker_count(workers)
+    workers = resolve_worker_count(workers)
     check_can_start_ranks(workers, simulated=True)
     if batch is None:
         batch = BATCH_PER_WORKER * workers
     batch = validate_batch_size(batch)
-    check_int_range(Option("steps"), arguments.require_int("steps", steps), minimum=1)
-    check_int_range(Option("seed"), arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
-    task = arguments.resolve_task(task)
+    check_int_range(Option("steps"), require_int("steps", steps), minimum=1)
+    check_int_range(Option("seed"), require_int("seed", seed), minimum=0, maximum=MAX_SEED)
+    task = resolve_task(task)
     if strategies is None:
         strategies = default_strategies(task, "ddp")[0]
     candidates = arguments.resolve_strategies(strategies)
@@ -94,5 +104,5 @@ def check_strategies(
             if passed_without_reference(results, strategy.effect == "exact"):
                 unverified.append(str(strategy))
             reporter.done(str(strategy))
-    subject = f"{arguments.format_task(task)} on {workers} worker(s), batch {batch}"
+    subject = f"{format_task(task)} on {workers} worker(s), batch {batch}"
     return StrategyCheckReport(subject, tuple(outcomes), (*warnings, *suite.task_change_notes), tuple(unverified))

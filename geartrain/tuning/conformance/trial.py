@@ -21,10 +21,13 @@ import torch
 from geartrain.common.errors import safe_str
 from geartrain.common.os_features import IS_LINUX
 from geartrain.common.resource_limits import available_memory_bytes
-from geartrain.run.arguments import resolve_cluster
-from geartrain.run.run import Run
+from geartrain.run.extensions import Finding
+from geartrain.run.options import RunOptions
+from geartrain.run.run import BaseRun
 from geartrain.runtime.launch.child_processes import ChildProcess, stop_processes
 from geartrain.runtime.launch.landlock import restrict_writes
+from geartrain.simulator.runs.arguments import resolve_cluster
+from geartrain.simulator.runs.run import Run, with_cluster
 from geartrain.simulator.simulated.host_gpus import can_use_torch_after_fork, spawn_without_gpus
 from geartrain.strategies import parse
 from geartrain.training.task.definition import Task, has_clients
@@ -52,12 +55,16 @@ UNREPEATABLE_WARNING = (
 NOT_CHECKED_NOTE = "{} not checked, since {}; see `geartrain check`"
 
 
-@dataclass(frozen=True)
-class TrialFinding:
-    """A message for the user. It is a warning if it applies to this run's result, and otherwise a note."""
-
-    message: str
-    is_warning: bool = False
+def preflight_check(run: BaseRun, options: RunOptions, is_resumed: bool) -> list[Finding]:
+    """Return the findings for a run that is about to start. `train` calls this through an entry point."""
+    check = TaskTrial(
+        task=run.training_task(),
+        run=with_cluster(run),
+        seed=options.seed,
+        saves_checkpoints=options.out is not None and bool(options.checkpoint_every),
+        is_resumed=is_resumed,
+    )
+    return check.findings()
 
 
 class _TrialStoppedError(Exception):
@@ -78,7 +85,7 @@ class TaskTrial:
     saves_checkpoints: bool
     is_resumed: bool
 
-    def findings(self) -> list[TrialFinding]:
+    def findings(self) -> list[Finding]:
         """Return the differences that were seen, and one note for whatever could not be checked."""
         pending = self._checks()
         if not pending:
@@ -91,7 +98,7 @@ class TaskTrial:
                     findings.append(finding)
         except Exception as error:  # even a task that cannot leave this process may train
             reason = str(error) if isinstance(error, _TrialStoppedError) else "the trial's process failed"
-            findings.append(TrialFinding(NOT_CHECKED_NOTE.format(" and ".join(pending), reason)))
+            findings.append(Finding(NOT_CHECKED_NOTE.format(" and ".join(pending), reason)))
         return findings
 
     def _checks(self) -> list[str]:
@@ -102,7 +109,7 @@ class TaskTrial:
             checks.append("resume")
         return checks
 
-    def _run_in_child(self) -> Iterator[TrialFinding | None]:
+    def _run_in_child(self) -> Iterator[Finding | None]:
         """Yield the result of each check. Raises `_TrialStoppedError` if they cost too much."""
         if sum(parameter.numel() for parameter in build_meta_model(self.task).parameters()) > _MAX_PARAMETERS:
             raise _TrialStoppedError(_TOO_SLOW)
@@ -121,7 +128,7 @@ class TaskTrial:
             finally:
                 stop_processes([child], grace=0)
 
-    def _receive(self, reader: Connection, child: psutil.Process, spare_bytes: int) -> Iterator[TrialFinding | None]:
+    def _receive(self, reader: Connection, child: psutil.Process, spare_bytes: int) -> Iterator[Finding | None]:
         deadline = time.monotonic() + _MAX_SECONDS
         if not reader.poll(_MAX_SECONDS):
             raise _TrialStoppedError(_TOO_SLOW)
@@ -155,10 +162,10 @@ class TaskTrial:
                     reason = f"a read-only trial on the CPU raised {type(cause).__name__}"
                     if lines := safe_str(cause).splitlines():
                         reason += f" ({lines[0]})"
-                    finding = TrialFinding(NOT_CHECKED_NOTE.format(check, reason))
+                    finding = Finding(NOT_CHECKED_NOTE.format(check, reason))
                 writer.send(finding)
 
-    def _run_check(self, check: str) -> TrialFinding | None:
+    def _run_check(self, check: str) -> Finding | None:
         run = self.run
         strategy = parse("ddp")
         suite = ConformanceSuite(
@@ -193,17 +200,17 @@ class TaskTrial:
 
         if not suite.is_repeatable():  # the measured tolerance then hides differences
             shares_state = run.engine == "simulated" and run.workers > 1
-            return TrialFinding(UNREPEATABLE_WARNING, is_warning=self.is_resumed or shares_state)
+            return Finding(UNREPEATABLE_WARNING, is_warning=self.is_resumed or shares_state)
         if outcome.status == "passed":
             return None
         if outcome.status == "skipped":
-            return TrialFinding(NOT_CHECKED_NOTE.format(check, outcome.message.rpartition(": ")[2]))
+            return Finding(NOT_CHECKED_NOTE.format(check, outcome.message.rpartition(": ")[2]))
         if check == "resume":
-            return TrialFinding(RESUME_WARNING.format(outcome.parameter), is_warning=self.is_resumed)
+            return Finding(RESUME_WARNING.format(outcome.parameter), is_warning=self.is_resumed)
         trains_alone = has_clients(self.task) and run.strategy.effect != "exact"
         if trains_alone and not run.strategy.may_use_microbatches(run.workers):
             return None  # each client has a batch of its own, which nothing splits
-        return TrialFinding(SPLIT_WARNING.format(outcome.parameter, suite.split_advice(strategy)), is_warning=True)
+        return Finding(SPLIT_WARNING.format(outcome.parameter, suite.split_advice(strategy)), is_warning=True)
 
 
 def _usage(process: psutil.Process) -> tuple[float, int]:

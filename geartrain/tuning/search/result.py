@@ -21,11 +21,14 @@ from geartrain.reports.charts import GRAY_PALETTE_INDEX, ChartAxis, LineSeries, 
 from geartrain.reports.entries import Entry, describe_time_to_target
 from geartrain.reports.equal_time import time_to_lose
 from geartrain.reports.figure import FIGURE_WIDTH_PIXELS, Figure
-from geartrain.run.preparation import PreparedRun, prepare
+from geartrain.run.preparation import prepare
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.runs.backend import ClusterBackend
 from geartrain.strategies.registry import parsable_text
 from geartrain.training.batch_split import split_global_batch
 from geartrain.training.task_host import check_can_join_quorum
 from geartrain.training.trace.run_files import pretty_json
+from geartrain.training.trainer import Trainer
 from geartrain.tuning.compare.comparison import Comparison
 from geartrain.tuning.search.candidate import Candidate, Curve, Quality
 from geartrain.tuning.search.finalists import Finalists
@@ -100,20 +103,20 @@ class SearchResult(Result):
         winner = self.winner
         if winner is None:
             return {}
-        prepared = self._prepare(winner)
+        trainer, placement = self._prepare(winner)
         needed = [run.quality.steps_to_target or 0 for run in winner.runs]
         needed += [estimate.steps for estimate in self.finalists.all if _is_entry_of(winner, estimate.candidate)]
         # Within a period, the model lacks the updates that have not been exchanged.
-        period = prepared.trainer.strategy.steps_per_period
+        period = trainer.strategy.steps_per_period
         steps = period * math.ceil(_STEPS_MARGIN * max(needed) / period)
         options = {
-            "strategy": parsable_text(prepared.trainer.strategy),
+            "strategy": parsable_text(trainer.strategy),
             "workers": winner.workers,
             "batch": winner.batch,
             "lr_scale": winner.lr_scale,
             "steps": min(steps, self.comparison.grid.options.schedule_steps or steps),
         }
-        if prepared.placement.cluster.batch_split == "speed" and winner.workers > 1:
+        if placement.cluster.batch_split == "speed" and winner.workers > 1:
             options["batch_split"] = "speed"
         return options
 
@@ -137,18 +140,18 @@ class SearchResult(Result):
                 document.add(tomlkit.comment(line))
         return tomlkit.dumps(document)
 
-    def _prepare(self, entry: Entry) -> PreparedRun:
+    def _prepare(self, entry: Entry) -> tuple[Trainer, Placement]:
         grid = self.comparison.grid
         job = next(job for job in grid.jobs if not job.is_baseline and job.setup == entry.runs[0].setup)
-        return prepare(job.run, job.options, grid.preflight, grid.engines, grid.preflight.traced, None)
+        backend = ClusterBackend(job.run, job.options, grid.engines, grid.traced)
+        prepared = prepare(job.run, job.options, grid.preflight, backend, None)
+        return prepared.trainer, backend.placement
 
     def _flags_by_node(self) -> list[str]:
         """Return a line for each kind of node, with its part of the winner. Empty unless several can form a quorum."""
         if self.winner is None:
             return []
-        prepared = self._prepare(self.winner)
-        trainer = prepared.trainer
-        placement = prepared.placement
+        trainer, placement = self._prepare(self.winner)
         nodes = placement.nodes[: self.winner.workers]
         if len(set(nodes)) == 1:
             return []

@@ -21,18 +21,14 @@ from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.reports.loader import GRID_FILE
-from geartrain.run.arguments import (
-    ClusterLike,
-    StrategyLike,
-    TaskLike,
-    resolve_clusters,
-    resolve_strategies,
-    resolve_worker_counts,
-)
-from geartrain.run.engines import SimulatedEngineFactory
+from geartrain.run.arguments import StrategyLike, TaskLike
 from geartrain.run.options import SOME_FOLDER, RunOptions, as_folder
-from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, unchecked_copy
+from geartrain.run.run import unchecked_copy
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.runs.arguments import ClusterLike, resolve_clusters, resolve_strategies, resolve_worker_counts
+from geartrain.simulator.runs.engines import SimulatedEngineFactory
+from geartrain.simulator.runs.run import Run
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.task.definition import Task, data_sources, num_eval_samples
@@ -162,7 +158,7 @@ def search(
         has_target = options.has_target
         grid, quality = _prepare(run, options, jobs, follow_schedule=steps is None, runs_here=executor is None)
         replace(grid, lr_scales=scales).check()
-    race_budget = Budget(budget, grid.preflight.traced, num_eval_samples(_task_of(grid)) or 0)
+    race_budget = Budget(budget, grid.traced, num_eval_samples(_task_of(grid)) or 0)
 
     names = {"task": task, "cluster": cluster, "strategies": strategies, "compute": compute}
     arguments = {
@@ -203,7 +199,7 @@ def search(
             exact = ExactTraining(trainings, learner, worker_counts)
             exact.tune(batches, scales, max_steps)
             spec = None
-            if grid.preflight.traced is not None:
+            if grid.traced is not None:
                 spec = unchecked_copy(healthy, compute=engines.compute_model(run.cluster)).to_spec()
             families = list_families(_task_of(grid), named)
             finalists = find_finalists(trainings, exact, families, StepPredictor(spec), adds_layouts=named is None)

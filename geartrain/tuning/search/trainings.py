@@ -14,7 +14,8 @@ from geartrain.common.number_format import format_metric
 from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.common.units import format_time
 from geartrain.run.resume import CHECKPOINT_DIR
-from geartrain.run.run import Run, unchecked_copy
+from geartrain.run.run import unchecked_copy
+from geartrain.simulator.runs.run import Run
 from geartrain.training.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from geartrain.training.early_stopping import FIRST_EVAL_INTERVAL
 from geartrain.tuning.compare.grid import Grid, Job
@@ -169,6 +170,7 @@ class Trainings:
             runs=[job.run for job in jobs],
             options=self.options,
             preflight=self._grid.preflight,
+            traced=self._grid.traced,
             engines=self._grid.engines,
             processes=min(self._grid.processes, len(jobs)),
             entries=jobs,

@@ -9,6 +9,7 @@ from geartrain.comm.collectives.registry import ALL_REDUCES, get_all_reduce
 from geartrain.comm.collectives.topology import build_hierarchy
 from geartrain.common.errors import UnknownNameError
 from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.network.collectives import plan_collective
 from geartrain.simulator.network.p2p_collectives import P2P_ALGORITHMS, p2p_traffic
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -133,7 +134,7 @@ def test_real_and_simulated_results_and_traffic_match(size):
     from geartrain.runtime.real.engine import RealEngine
 
     cases = every_case(size, (1, 10, 1001))
-    real = run(CollectiveProgram(cases), size, RealEngine())
+    real = run(CollectiveProgram(cases), size, RealEngineAdapter(RealEngine()))
     simulated = run(CollectiveProgram(cases), size)
     for real_results, simulated_results in zip(real.results, simulated.results, strict=True):
         for case, a, b in zip(cases, real_results, simulated_results, strict=True):

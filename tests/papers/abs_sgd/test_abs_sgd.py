@@ -14,6 +14,7 @@ from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ConstantCompute
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors
@@ -279,6 +280,6 @@ def test_loss_decreases_on_real_processes():
 
     strategy = ABSSGD(microbatch_size=8, max_microbatches=4, lr_scale=1.0)  # the default hardly moves in 60 steps
     training = Trainer(strategy=strategy, task=Digits(), steps=60, batch=64)
-    record = RealEngine().run(training, cluster(), workers=2)
+    record = RealEngineAdapter(RealEngine()).run(training, cluster(), workers=2)
     first, second = record.results[:2]
     assert first.quality.losses[-1] < first.losses[0] and len(second.losses) == 60

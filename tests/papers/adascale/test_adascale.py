@@ -12,6 +12,7 @@ from geartrain.attach import attach, attached
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.papers.adascale.method import AdaScale, GainEstimator
 from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
@@ -291,7 +292,10 @@ def test_real_run_matches_simulation():
     from geartrain.runtime.real.engine import RealEngine
 
     strategy = AdaScale(exchange="ring", bucket_size=64)
-    real, simulated = (train(engine, strategy, IntegerGradTask(), 3)[0]["weights"] for engine in (RealEngine(), ENGINE))
+    real, simulated = (
+        train(engine, strategy, IntegerGradTask(), 3)[0]["weights"]
+        for engine in (RealEngineAdapter(RealEngine()), ENGINE)
+    )
     assert all(map(torch.equal, real, simulated))
 
 

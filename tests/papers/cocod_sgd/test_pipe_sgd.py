@@ -9,11 +9,13 @@ from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import StepRunner, run, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
+from tests.engines import real_engine
 from tests.strategies.local.test_local_updates import SomeUnused
 from tests.strategies.quadratic import Quadratic, history
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
@@ -127,7 +129,7 @@ def test_handles_unused_parameters_and_mixed_dtypes(task, workers):
 EXPLODING = Trainer(strategy=parse("pipe_sgd"), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
 
 
-@pytest.mark.parametrize("engine", [SimulatedEngine, pytest.param(RealEngine, marks=pytest.mark.multi)])
+@pytest.mark.parametrize("engine", [SimulatedEngine, pytest.param(real_engine, marks=pytest.mark.multi)])
 def test_nonfinite_loss_raises(engine):
     with pytest.raises(NonFiniteLossError) as caught:
         engine().run(EXPLODING, CLUSTER, workers=3)
@@ -137,7 +139,9 @@ def test_nonfinite_loss_raises(engine):
 @pytest.mark.multi
 def test_real_run_matches_simulation():
     main = StepRunner(parse("pipe_sgd"), IntegerGradTask(awkward=True), 5, 8)
-    real, simulated = (engine.run(main, CLUSTER, workers=3).results for engine in (RealEngine(), SimulatedEngine()))
+    real, simulated = (
+        engine.run(main, CLUSTER, workers=3).results for engine in (RealEngineAdapter(RealEngine()), SimulatedEngine())
+    )
     for actual, other in zip(real, simulated, strict=True):
         assert actual["losses"] == other["losses"] and all(map(torch.equal, actual["weights"], other["weights"]))
 

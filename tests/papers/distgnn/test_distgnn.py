@@ -14,7 +14,6 @@ from geartrain.papers.distgnn.reducers import DelayedCrossPartitionReducer
 from geartrain.papers.shared.graph.data import build_node_graph
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
@@ -250,4 +249,4 @@ def test_no_rank_keeps_a_graph_that_was_given_as_an_object():
         gc.collect()
         return max(len(value) for value in gc.get_objects() if type(value) is torch.Tensor and value.dim() == 2)
 
-    assert max(RealEngine().run(count_rows_of_largest_tensor, load_cluster("local"), workers=2).results) < 700
+    assert max(RealEngine().run(count_rows_of_largest_tensor, workers=2).results) < 700

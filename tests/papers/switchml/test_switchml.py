@@ -220,7 +220,7 @@ def test_real_processes_sum_over_udp(loss):
     from geartrain.runtime.real.engine import RealEngine  # its processes need what only this engine imports
 
     main = SwitchSumProgram(replace(CONFIG, packet_loss=loss, slots=16), (1, 3000, 60_000))
-    record = RealEngine().run(main, load_cluster("local"), workers=3, services=SWITCH)
+    record = RealEngine().run(main, workers=3, services=SWITCH)
     for tensors, _ in record.results[:3]:
         for found, actual, exact in zip(tensors, record.results[0][0], main.exact(3), strict=True):
             assert torch.equal(found, actual)

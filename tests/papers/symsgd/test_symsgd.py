@@ -12,11 +12,11 @@ from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
 from geartrain.papers.shared.sparse_linear.worker import import_sgd_kernels
 from geartrain.papers.symsgd.method import SymSGDWorker, sample_sparse_projection
-from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from tests.conformance.harness import StepRunner
+from tests.engines import real_engine
 from tests.graphs import SIMULATED
 from tests.sparse_tasks import random_sparse_data, tiny_linear_task, trained_weight
 
@@ -57,7 +57,7 @@ def test_classifiers_equal_scikit_learn(loss, sklearn_loss, classes, strategy, w
         (SimulatedEngine, 1, 3),
         (SimulatedEngine, 8, 3),
         (SimulatedEngine, 8, 5),
-        pytest.param(RealEngine, 8, 2, marks=pytest.mark.extended),
+        pytest.param(real_engine, 8, 2, marks=pytest.mark.extended),
     ],
 )
 def test_one_combiner_serves_all_classes(engine, workers_per_node, workers):

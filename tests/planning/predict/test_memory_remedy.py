@@ -19,9 +19,9 @@ from geartrain.planning.predict.memory_remedy import (
 )
 from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.planning.settings import micro_batch_size
-from geartrain.run import arguments
 from geartrain.simulator.cluster import LinkSpec
 from geartrain.simulator.prediction.bottleneck_types import FitStep
+from geartrain.simulator.runs import arguments
 from geartrain.simulator.workload.spec import LoRASettings
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.training.core.framework import FrameworkSpec

@@ -15,7 +15,6 @@ from geartrain.runtime.launch.host_discovery import HostInfo, read_store_value
 from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.runtime.real.shared_memory import create_shared_tensor
-from geartrain.simulator.cluster.files import load_cluster
 from geartrain.training.trace.rank_log import CommOp, RankLog
 
 
@@ -60,7 +59,7 @@ def test_ranks_do_not_unpickle_objects(tmp_path):
             dist.send(torch.tensor(payload, dtype=torch.uint8), 0)
 
     with pytest.raises(RunError, match="is invalid"):
-        RealEngine("cpu").run(main, load_cluster("local"), workers=2)
+        RealEngine("cpu").run(main, workers=2)
     assert not (tmp_path / "ran").exists()
 
 

@@ -54,7 +54,7 @@ class ListSocketsProgram:
 def test_real_run_listens_only_on_loopback(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth0")
     look = ListSocketsProgram(os.getpid())
-    results = RealEngine("cpu").run(look, load_cluster("local"), workers=2).results
+    results = RealEngine("cpu").run(look, workers=2).results
     assert results == [{"127.0.0.1"}] * 2
 
 

@@ -7,6 +7,7 @@ import torch
 from geartrain.runtime.launch import torch_settings
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.engine import RealEngineAdapter
 
 
 @pytest.mark.parametrize(
@@ -31,7 +32,7 @@ def test_workers_and_their_background_tasks_get_the_threads(isolated, expected, 
 
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     with torch.autograd.set_detect_anomaly(True):
-        record = RealEngine(isolated=isolated).run(main, load_cluster("local"), workers=2)
+        record = RealEngine(isolated=isolated).run(main, workers=2)
     assert record.results == [[expected, expected, True]] * 2
 
 
@@ -71,6 +72,6 @@ def test_settings_reach_another_process(precision):
         settings.apply()
         return eval(READ, {"torch": torch})
 
-    engine = RealEngine(isolated=True)
+    engine = RealEngineAdapter(RealEngine(isolated=True))
     settings, expected = engine.run(change, load_cluster("local"), workers=1).results[0]
     assert engine.run(adopt, load_cluster("local"), workers=1).results == [expected]

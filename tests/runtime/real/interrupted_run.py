@@ -3,14 +3,11 @@
 import sys
 
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster.files import load_cluster
 from geartrain.training.core.services import ServicePlacement
 from tests.runtime import programs
 
 if __name__ == "__main__":
-    record = RealEngine().run(
-        programs.long_run, load_cluster("ethernet-1g"), workers=2, services=[ServicePlacement("server")]
-    )
+    record = RealEngine().run(programs.long_run, workers=2, services=[ServicePlacement("server")])
     steps = [len(log.steps) for log in record.logs]
     print(record.interrupted, min(steps) > 0, [log.role for log in record.logs], record.results)
     sys.exit(0)

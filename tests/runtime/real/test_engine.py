@@ -11,6 +11,7 @@ from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.seeding import derive_seed
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.trace.rank_log import RunRecord
 from tests.runtime import programs
@@ -20,7 +21,9 @@ pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
 def run(main, workers: int = 2, services: int = 0, **options) -> RunRecord:
     placements = [ServicePlacement("server")] * services
-    return RealEngine().run(main, load_cluster("ethernet-1g"), workers=workers, services=placements, **options)
+    return RealEngineAdapter(RealEngine()).run(
+        main, load_cluster("ethernet-1g"), workers=workers, services=placements, **options
+    )
 
 
 def test_collectives_compute_and_are_recorded():
@@ -142,7 +145,7 @@ def test_unsupported_configuration_raises():
     with pytest.raises(ConfigurationError, match="simulated engine"):
         run(programs.streams, meta=True)
     with pytest.raises(ConfigurationError, match=r"engine real.*simulated"):
-        RealEngine().run(programs.streams, load_cluster("examples/clusters/faults.toml"), workers=2)
+        RealEngineAdapter(RealEngine()).run(programs.streams, load_cluster("examples/clusters/faults.toml"), workers=2)
     with pytest.raises(ConfigurationError, match="cannot be pickled"):
         run(partial(print, threading.Lock()))
     with pytest.raises(PlacementError):

@@ -12,7 +12,6 @@ import pytest
 from geartrain.common.errors import NonFiniteLossError, RankFailed
 from geartrain.runtime.launch.cleanup import ProcessIdentity
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster.files import load_cluster
 from geartrain.training.core.services import ServicePlacement
 from tests.raising import raises_with
 from tests.runtime import programs
@@ -26,7 +25,7 @@ MAX_SHUTDOWN_SECONDS = (
 
 def run(main, services: int = 1) -> None:
     placements = [ServicePlacement("server")] * services
-    RealEngine().run(main, load_cluster("ethernet-1g"), workers=2, services=placements)
+    RealEngine().run(main, workers=2, services=placements)
 
 
 @pytest.mark.extended

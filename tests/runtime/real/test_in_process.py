@@ -18,7 +18,6 @@ import geartrain as gt
 from geartrain.common.errors import PreemptedError, RankFailed
 from geartrain.common.usercode.stack_frames import user_stack
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster import load_cluster
 from geartrain.training.task.rng import peek_random_numbers
 from tests.raising import raises_with
 from tests.runtime.small_task import small_task
@@ -124,7 +123,7 @@ def test_the_reported_stack_of_the_rank_omits_its_caller():
     def main(ctx):
         return [function for _, _, function in user_stack(sys._getframe())]
 
-    assert RealEngine().run(main, load_cluster("local"), workers=1).results == [["main"]]
+    assert RealEngine().run(main, workers=1).results == [["main"]]
 
 
 def test_an_idle_background_task_ends_with_the_run():
@@ -133,7 +132,7 @@ def test_an_idle_background_task_ends_with_the_run():
         ctx.spawn(lambda: threads.put(threading.current_thread()) or ctx.queue().get(), "idle", daemon=True)
         return threads.get()
 
-    thread = RealEngine().run(main, load_cluster("local"), workers=1).results[0]
+    thread = RealEngine().run(main, workers=1).results[0]
     thread.join(10)
     assert not thread.is_alive()
 
@@ -144,4 +143,4 @@ def test_the_error_of_a_background_task_ends_the_wait_for_it():
         ctx.queue().get()
 
     with pytest.raises(RankFailed, match="ZeroDivisionError"):
-        RealEngine().run(main, load_cluster("local"), workers=1)
+        RealEngine().run(main, workers=1)

@@ -26,6 +26,7 @@ from geartrain.simulator.cluster import (
     local_cluster,
 )
 from geartrain.simulator.emulated.engine import EmulatedEngine
+from geartrain.simulator.engine import RealEngineAdapter
 from tests.runtime.launch.launching import free_port
 from tests.simulator.emulated.support import cluster
 
@@ -50,7 +51,7 @@ def run_calibration(engine, given, ranks, budget=TINY_BUDGET):
 @pytest.mark.slow
 @pytest.mark.multi
 def test_two_process_calibration_is_plausible():
-    found = run_calibration(RealEngine(device="cpu"), local_cluster(), 2)
+    found = run_calibration(RealEngineAdapter(RealEngine(device="cpu")), local_cluster(), 2)
     place = Placement(found.cluster, 2)
     assert 1e-6 < place.route(0, 1).latency < 0.1 and 1e7 < place.bandwidth(0, 1) < 1e12
     flops = found.cluster.nodes[0].device.flops

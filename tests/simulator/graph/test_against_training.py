@@ -16,6 +16,7 @@ from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import resolve_with_costs
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -204,7 +205,9 @@ def test_peak_memory_is_within_five_percent_of_real_processes():
     """Model state dominates with short sequences, and activations with long ones."""
     cases = [(model, 2, options, seq_len) for model, options in MEMORY_CASES for seq_len in (4, 48)]
     strategies, tasks, _, costs = zip(*(prepare(*case) for case in cases), strict=True)
-    record = RealEngine().run(partial(measure_peaks, list(zip(strategies, tasks, strict=True))), CLUSTER, workers=2)
+    record = RealEngineAdapter(RealEngine()).run(
+        partial(measure_peaks, list(zip(strategies, tasks, strict=True))), CLUSTER, workers=2
+    )
     measured = dict(zip(cases, map(max, *record.results), strict=True))
     predicted = {case: total_bytes(cost.memory) for case, cost in zip(cases, costs, strict=True)}
     assert predicted == pytest.approx(measured, rel=0.05)

@@ -4,7 +4,6 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
@@ -12,6 +11,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.harness import CLUSTER, StepRunner, run
 from tests.conformance.tasks import CurveFitTask
+from tests.engines import real_engine
 from tests.strategies.round_timing import BATCH, cluster, round_time, workload
 
 WORKERS = 3
@@ -170,4 +170,4 @@ def test_a_quorum_cannot_have_a_server():
 @pytest.mark.multi
 def test_real_processes_give_the_simulated_weights():
     text = "fedavg:period=2,delay=1,codec=int8"
-    torch.testing.assert_close(final_weights(text, RealEngine), final_weights(text))
+    torch.testing.assert_close(final_weights(text, real_engine), final_weights(text))

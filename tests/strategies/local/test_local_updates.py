@@ -14,6 +14,7 @@ from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
@@ -240,7 +241,7 @@ def test_nonfinite_loss_raises(text):
 def test_nonfinite_loss_raises_on_real_processes():
     training = Trainer(strategy=parse("cocod_sgd:period=2"), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
     with pytest.raises(NonFiniteLossError, match=r"worker 1 .*step 2"):
-        RealEngine("cpu").run(training, CLUSTER, workers=3)
+        RealEngineAdapter(RealEngine("cpu")).run(training, CLUSTER, workers=3)
 
 
 @pytest.mark.extended
@@ -250,7 +251,7 @@ def test_real_processes_start_from_the_weights_of_the_first():
         own = DifferentInitTask().build_model(ctx.seed)[0].bias.tolist()
         return own, parse("local_sgd").bind(ctx, DifferentInitTask()).model[0].bias.tolist()
 
-    first, second = RealEngine("cpu").run(initial_bias, CLUSTER, workers=2).results
+    first, second = RealEngineAdapter(RealEngine("cpu")).run(initial_bias, CLUSTER, workers=2).results
     assert second[0] != first[0] == first[1] == second[1]
 
 
@@ -285,7 +286,7 @@ class SequentialRuns:
 def test_real_run_matches_simulation():
     """Two workers, so that sums have one order only; with averages in flight when the state is taken, after 5 steps."""
     main = SequentialRuns((*ALL, "muloco:period=2", "local_sgd:period=2,warmup=3", "dasgd:period=4,delay=3"))
-    real = RealEngine("cpu").run(main, CLUSTER, workers=2).results
+    real = RealEngineAdapter(RealEngine("cpu")).run(main, CLUSTER, workers=2).results
     simulated = SimulatedEngine().run(main, CLUSTER, workers=2).results
     for rank in (0, 1):
         for text, actual, other in zip(main.texts, real[rank], simulated[rank], strict=True):

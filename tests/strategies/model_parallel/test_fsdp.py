@@ -6,7 +6,6 @@ import pytest
 import torch
 
 from geartrain.common.errors import StrategyError
-from geartrain.run.run import Run
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.memory import total_bytes
@@ -14,6 +13,7 @@ from geartrain.simulator.models.tracing.model_preset import classification_loss
 from geartrain.simulator.models.tracing.traceable_model import Model, adamw
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.rank_memory import MemoryUsage
+from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
 from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
 from geartrain.tasks.registry import get_task

@@ -4,11 +4,11 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.run.run import Run
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
+from geartrain.simulator.runs.run import Run
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.layout.pipeline_actions import actions_by_stage, choose_num_microbatches

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import StrategyError
-from geartrain.run.run import Run
+from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data_source import DataSource

@@ -7,13 +7,13 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.run.run import Run
 from geartrain.simulator.cluster import Placement
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.model_preset import classification_loss
 from geartrain.simulator.models.tracing.traceable_model import Model, adamw, trace_model
 from geartrain.simulator.models.workload_options import WorkloadOptions
+from geartrain.simulator.runs.run import Run
 from geartrain.simulator.workload.transforms import with_activation_checkpointing
 from geartrain.strategies import parse
 from geartrain.tasks.models.gpt2 import GPT2Size, gpt2

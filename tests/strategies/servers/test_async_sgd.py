@@ -15,6 +15,7 @@ from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
@@ -402,5 +403,5 @@ def test_a_real_run_ends_when_a_worker_dies(text, number, reason):
     strategy = parse(text)
     main = Trainer(strategy=strategy, task=CrashingTask(number=number), steps=12, batch=12)
     with pytest.raises(RankFailed, match=reason) as caught:
-        RealEngine(timeout=30).run(main, CLUSTER, workers=3, services=strategy.roles(3).services)
+        RealEngineAdapter(RealEngine(timeout=30)).run(main, CLUSTER, workers=3, services=strategy.roles(3).services)
     assert caught.value.rank == 1

@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.run.arguments import resolve_cluster
 from geartrain.runtime.launch.log_spill import LogSpill
+from geartrain.simulator.runs.arguments import resolve_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies.registry import parse
 from geartrain.training.checkpoint.files import latest_checkpoint, read_checkpoint_metadata, read_saved_logs

@@ -11,6 +11,7 @@ from torch import nn
 
 import geartrain
 from geartrain.runtime.real.engine import RealEngine
+from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.simulated.process_group import SimulatedGroup
 from geartrain.strategies import STRATEGY_REGISTRY, parse
@@ -110,7 +111,7 @@ def test_single_worker_matches_plain_loop(strategy):
 @pytest.mark.xdist_group("processes")
 def test_real_engine_matches_ddp_and_simulator():
     def real(main):
-        return RealEngine("cpu").run(main, CLUSTER, workers=2).results
+        return RealEngineAdapter(RealEngine("cpu")).run(main, CLUSTER, workers=2).results
 
     train = UserLoop(BUCKETS, clip=0.05, num_microbatches=2)
     ours, ddp, simulated = real(train), real(replace(train, strategy="torch-ddp")), run(train)

@@ -58,7 +58,7 @@ def test_a_model_that_does_not_fit_is_trained_in_shards():
 
 
 def test_a_task_without_a_trace_is_timed(monkeypatch):
-    monkeypatch.setattr("geartrain.run.preparation.task_workload_if_traceable", lambda task: None)
+    monkeypatch.setattr("geartrain.simulator.runs.backend.task_workload_if_traceable", lambda task: None)
     assert train("auto", UNEQUAL, steps=2).choice["Batch"] == "192 and 64 samples"
     assert train("auto", SLOW, steps=2).setup.effect == "lossy"
 

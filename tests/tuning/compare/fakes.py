@@ -6,15 +6,15 @@ from typing import ClassVar
 import torch
 from torch import nn
 
-from geartrain.run.engines import EngineFactory
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
-from geartrain.run.run import expand_run_grid
-from geartrain.runtime.base import Engine
 from geartrain.simulator.cluster import ServicePlacement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
+from geartrain.simulator.engine import Engine
+from geartrain.simulator.runs.engines import EngineFactory
+from geartrain.simulator.runs.run import expand_run_grid
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.training.core.strategy import Paper, Roles, Strategy
@@ -171,7 +171,8 @@ def grid(
     result = Grid(
         runs=runs,
         options=options,
-        preflight=Preflight(traced=WORKLOAD),
+        preflight=Preflight(),
+        traced=WORKLOAD,
         engines=engines,
         **{"baseline": FakeTimedStrategy(comm=0.0), **grid_values},
     )

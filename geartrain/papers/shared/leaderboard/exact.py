@@ -13,9 +13,9 @@ from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.record import Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import Setting, TrialRunner, best_quality, describe, make_run
 from geartrain.papers.shared.tuning import tune
-from geartrain.run.arguments import resolve_cluster
 from geartrain.simulator.prediction.estimate import predict_one
 from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.runs.arguments import resolve_cluster
 from geartrain.strategies import parse
 from geartrain.training.results.run_result import RunResult
 

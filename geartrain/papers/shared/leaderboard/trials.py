@@ -18,8 +18,8 @@ from geartrain.papers.shared.leaderboard.method import RankedMethod
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.run.arguments import resolve_task
 from geartrain.run.options import RunOptions
-from geartrain.run.run import Run
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
 from geartrain.training.results.run_result import RunResult
 from geartrain.tuning.compare.compare import build_grid

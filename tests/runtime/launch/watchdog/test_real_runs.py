@@ -17,7 +17,6 @@ from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.common.progress import note_progress
 from geartrain.runtime.launch.watchdog import deadline
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.cluster.files import load_cluster
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.trace.rank_log import RunRecord
 from tests.raising import raises_with
@@ -30,7 +29,7 @@ TIMEOUT = 2.0
 
 def run(main, services=0, timeout=TIMEOUT) -> RunRecord:
     placements = [ServicePlacement("server")] * services
-    return RealEngine(timeout=timeout).run(main, load_cluster("ethernet-1g"), workers=2, services=placements)
+    return RealEngine(timeout=timeout).run(main, workers=2, services=placements)
 
 
 @pytest.mark.extended

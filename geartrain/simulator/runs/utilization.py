@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from geartrain.run.run import Run
+from geartrain.run.run import BaseRun
 from geartrain.simulator.cluster.device import find_device_preset, load_device
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
@@ -12,17 +12,19 @@ from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
 from geartrain.simulator.prediction.metrics import step_time_at_peak
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.runs.run import Run, with_cluster
 from geartrain.simulator.workload.spec import Workload
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
 
 
-def peak_samples_per_second(run: Run, traced: Workload | None) -> float | None:
+def peak_samples_per_second(run: BaseRun, traced: Workload | None = None) -> float | None:
     """Return the run's throughput at an MFU of 1, or None if the devices' peak or the model's FLOPs are unknown.
 
     Args:
         traced: The task's step, if it has been traced already.
     """
+    run = with_cluster(run)
     cluster = _cluster_with_known_devices(run)
     if cluster is None or run.strategy.effect == "partial":  # such a step runs only a part of the model
         return None

@@ -5,22 +5,20 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.options import Option
-from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import write_files_atomically
-from geartrain.run.arguments import DEFAULT_COMPUTE_MODEL, resolve_compute_model
+from geartrain.run.backend import create_real_engine
 from geartrain.run.options import RunOptions
-from geartrain.run.run import Run, local_batch_sizes
-from geartrain.runtime.base import Engine
-from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.simulator.cluster import Cluster, ServicePlacement
 from geartrain.simulator.compute.models import ComputeModel, ConstantCompute
 from geartrain.simulator.compute.op_table import TimingTable
+from geartrain.simulator.engine import Engine, RealEngineAdapter
 from geartrain.simulator.graph.framework_overhead import with_eager_timing
+from geartrain.simulator.runs.arguments import DEFAULT_COMPUTE_MODEL, resolve_compute_model
+from geartrain.simulator.runs.run import Run, local_batch_sizes
 from geartrain.training.core.context import Context
 from geartrain.training.trace.emulation_accuracy import describe_emulation_accuracy
 from geartrain.training.trace.rank_log import RunRecord
@@ -77,61 +75,14 @@ def create_engines(
     return SimulatedEngineFactory(runs, timings_file, options.resume, options.device or "cpu", options.timeout)
 
 
-def select_device(requested: str | None, workers: int) -> Literal["cpu", "cuda"]:
-    """Return the type of device for a real run: the one requested, else CUDA unless there is no GPU at all.
-
-    Raises:
-        ConfigurationError: If that is CUDA, and a worker would have no GPU of its own.
-    """
-    from geartrain.runtime.real.engine import has_gpu_per_worker
-
-    if requested not in (None, "cpu", "cuda"):
-        raise ConfigurationError("{}: give cpu or cuda", Option("device", requested))
-    if requested == "cpu":
-        return "cpu"
-    if has_gpu_per_worker(workers):
-        return "cuda"
-    if not has_gpu_per_worker(1):
-        if requested is None:
-            return "cpu"
-        raise ConfigurationError(
-            "{}, but PyTorch finds no GPU; check its build and the driver, or give {}",
-            Option("device", requested),
-            Option("device", "cpu"),
-        )
-    most_workers = max(count for count in range(1, workers) if has_gpu_per_worker(count))
-    raise ConfigurationError(
-        "{} workers need a GPU each, but only {} can have one; give {}, or train on the CPU with {}",
-        workers,
-        most_workers,
-        Option("workers", most_workers),
-        Option("device", "cpu"),
-    )
-
-
 class RealEngineFactory(EngineFactory):
-    """Creates the real engine, which runs on the processes of a launcher, or else on this machine.
-
-    Args:
-        timeout: Duration after which a run without progress is aborted. None means 10 min.
-        max_workers: Worker count of the largest run.
-        device: See `select_device`.
-    """
+    """Provides the real engine. See `create_real_engine` for the arguments."""
 
     def __init__(self, timeout: str | None, max_workers: int, device: str | None = None) -> None:
-
-        require_posix("a run on real processes")
-        self._device = select_device(device, max_workers)
-        self._timeout = parse_timeout(timeout)
+        self._engine = RealEngineAdapter(create_real_engine(timeout, max_workers, device))
 
     def __call__(self, cluster: Cluster) -> Engine:
-        from geartrain.runtime.real.engine import RealEngine
-        from geartrain.runtime.real.launched import LaunchedEngine
-
-        launch = current_launch()
-        if launch.is_launched:
-            return LaunchedEngine(launch, self._device, self._timeout)
-        return RealEngine(self._device, self._timeout)
+        return self._engine
 
     def compute_model_name(self, cluster: Cluster) -> str:
         return "real time"
@@ -149,7 +100,7 @@ class SimulatedEngineFactory(EngineFactory):
         timings_file: File for the measured op timings, so that a resumed grid uses the same ones.
         resume: Load the timings from that file.
         device: See `SimulatedEngine`.
-        timeout: See `RealEngineFactory`.
+        timeout: See `create_real_engine`.
 
     Attributes:
         cores: See `SimulatedEngine`.
@@ -241,7 +192,7 @@ class EmulatedEngineFactory(EngineFactory, Engine):
 
     Args:
         compute: Compute model whose estimates the ranks sleep for. None uses the real compute time.
-        timeout: See `RealEngineFactory`.
+        timeout: See `create_real_engine`.
     """
 
     name = "emulated"

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.injected_faults import FaultKind
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement
+from geartrain.training.core.services import ServicePlacement, default_nodes
 from geartrain.training.trace.rank_log import RunRecord
+
+if TYPE_CHECKING:
+    from geartrain.runtime.real.engine import RealEngine
+    from geartrain.runtime.real.launched import LaunchedEngine
 
 
 class Engine(ABC):
@@ -42,6 +48,50 @@ class Engine(ABC):
         Raises RankFailed, DeadlockError, CollectiveMismatch; on Ctrl-C the record so far comes back with `interrupted`
         set.
         """
+
+
+class RealEngineAdapter(Engine):
+    """Gives a real engine the `Engine` interface. The cluster determines only which ranks share a node.
+
+    Under a launcher, the nodes are the real machines instead.
+
+    Example:
+        record = RealEngineAdapter(RealEngine()).run(main, load_cluster("dgx-a100"), workers=2)
+    """
+
+    name: ClassVar[str] = "real"
+    capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "gpu"})
+
+    def __init__(self, engine: RealEngine | LaunchedEngine) -> None:
+        self._engine = engine
+
+    def run(
+        self,
+        main: Callable[[Context], Any],
+        cluster: Cluster,
+        *,
+        workers: int,
+        services: Sequence[ServicePlacement] = (),
+        seed: int = 0,
+        meta: bool = False,
+    ) -> RunRecord:
+        from geartrain.runtime.real.engine import RealEngine  # simulations do not need its imports
+
+        if meta:
+            raise ConfigurationError(
+                "the real engine needs real tensors and cannot run with meta=True; use the simulated engine for that"
+            )
+        check_faults_supported(cluster, self.name)
+        placement = Placement(cluster, workers, services)
+        if isinstance(self._engine, RealEngine) and not _has_default_nodes(placement):
+            return self._engine.run(main, workers=workers, services=services, seed=seed, nodes=placement.nodes)
+        return self._engine.run(main, workers=workers, services=services, seed=seed)
+
+
+def _has_default_nodes(placement: Placement) -> bool:
+    if placement.cluster.name != LOCAL_CLUSTER_NAME:
+        return False
+    return placement.nodes == default_nodes(placement.num_workers, placement.services)
 
 
 _SUPPORTED_FAULTS_BY_ENGINE: dict[str, frozenset[FaultKind]] = {
