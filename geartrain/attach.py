@@ -280,7 +280,7 @@ def _not_attachable_error(strategy: Strategy, num_workers: int) -> StrategyError
     lines = [f"{strategy.name} cannot be attached to a loop: {reason}."]
 
     if strategy.effect == "exact" and strategy.task_kind is None and num_workers > 1:
-        lines.append("attach ddp instead: it gives the same weights")
+        lines.append("attach ddp instead: it gives the same weights, up to rounding")
 
     task_hint = f"to train your model with {strategy.name}, write it as a task, and pass that to geartrain.train"
     if services:

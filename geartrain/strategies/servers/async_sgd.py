@@ -22,8 +22,7 @@ class AsyncSGD(AsyncServerStrategy):
 
         worker i:   g <- gradient at w_i;  push g;  w_i <- w
         server:     once K gradients have arrived, the k-th computed tau_k updates ago:
-                        w <- w - alpha_t * (1/K) sum_k g_k      the task's optimizer, with lr scaled by alpha_t /
-                        alpha_0
+                        w <- w - alpha_t * (1/K) sum_k g_k      the task's optimizer, with lr * alpha_t / alpha_0
 
         lr_schedule = "damped"       alpha_t = alpha_0 / (1 + tau_max / (1 - m)),   m: SGD's momentum, or else 0
                       "static"       alpha_t = alpha_0 / (1 + tau_max)
