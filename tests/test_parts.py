@@ -156,7 +156,7 @@ trained = gt.train("digits", strategy="ddp", workers=2, steps=2, engine="simulat
 compared = gt.compare(task="digits", strategies=["ddp", "fsdp"], workers=2, steps=2, out="compared")
 page = gt.write_report(["trained", "compared"], "page.html").read_text(encoding="utf-8")
 checked = gt.check_strategies("digits", strategies="local_sgd", steps=2)
-print(json.dumps([len(trained.losses), "fsdp" in page, bool(checked), gt.init().world_size]))
+print(json.dumps([len(trained.quality.losses), "fsdp" in page, bool(checked), gt.init().world_size]))
 """
 
 

@@ -151,8 +151,13 @@ def test_train_and_compare_give_the_same_result():
     setup = {"task": "digits", "cluster": "ethernet-1g", "workers": 2, "steps": 7, "evaluate_every": 3}
     trained = gt.train(**setup, strategy="diloco:period=4", engine="simulated")
     (compared,) = gt.compare(**setup, strategies="diloco:period=4", jobs=1).results
-    for name in ("losses", "loss_times", "evaluations", "metrics", "step_time", "bytes_sent_per_rank", "ranks"):
-        assert getattr(trained, name) == getattr(compared, name), name
+    assert trained.quality.losses == compared.quality.losses
+    assert trained.timing.loss_times == compared.timing.loss_times
+    assert trained.quality.evaluations == compared.quality.evaluations
+    assert trained.quality.metrics == compared.quality.metrics
+    assert trained.timing.step_time == compared.timing.step_time
+    assert trained.traffic.bytes_sent_per_rank == compared.traffic.bytes_sent_per_rank
+    assert trained.nodes.ranks == compared.nodes.ranks
 
 
 def test_progress_callback_receives_updates():
