@@ -9,12 +9,12 @@ from statistics import fmean, stdev
 from typing import Any
 
 import geartrain as gt
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.strategy_api import Context
 from geartrain.training.trainer import Trainer, WorkerResult
 

@@ -11,11 +11,11 @@ import math
 
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.convergence.choice_jobs import MODELS, Model, clusters
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.strategy_api import Context
 from geartrain.training.trainer import Trainer, WorkerResult

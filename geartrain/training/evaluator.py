@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import force_op_timing, untimed
 from geartrain.common.errors import TaskError
 from geartrain.training.checkpoint.final_model import write_unsharded_weights
-from geartrain.training.core.compute_accounting import force_op_timing, untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.protocols import (
     EvaluatesAcrossWorkers,

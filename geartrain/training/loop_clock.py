@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from geartrain.training.core.compute_accounting import force_op_timing, untimed
+from geartrain.common.compute_accounting import force_op_timing, untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import LoopEvent
 

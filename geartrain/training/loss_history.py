@@ -7,10 +7,10 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.training.checkpoint.manager import CheckpointManager
 from geartrain.training.core.backward import first_element
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.deferred_read import DeferredRead
 from geartrain.training.core.strategy import (

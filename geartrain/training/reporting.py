@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.training.callbacks import Action, CallbackList, SavedCheckpoint, StepMetrics
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import (
     FIRST_STEP_LOG_NAME,

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.roster import Roster, draw
 from geartrain.training.core.strategy import Strategy

@@ -15,11 +15,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.metric_names import summarize_metrics
 from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checksum import tensor_checksum
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import as_dtensor_like, is_dtensor, local_tensor
 from geartrain.training.core.optimizer_step import OptimizerStep

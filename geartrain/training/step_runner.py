@@ -11,9 +11,9 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.parameter_guard import ParameterGuard
 from geartrain.training.core.protocols import (

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import torch
 import torch.distributed as dist
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss_group import loss_group

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
@@ -28,7 +29,6 @@ from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, check_whole_
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager
 from geartrain.training.checkpointer import Checkpointer, TrainState
 from geartrain.training.compilation import CompiledBlocks
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import hint_if_slow
 from geartrain.training.core.optimizer_step import collect_optimizers

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.compute.parser import parse_compute
-from geartrain.training.core.op_cost import OpCost
 from tests.cli.calls import named_options, rejection, run_cli
 from tests.simulator.calibration.test_trace_import import DEVICE, GPU_EVENTS
 

@@ -22,10 +22,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain
+from geartrain.common import compute_accounting
 from geartrain.runtime.launch import cuda_timestamps
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 from geartrain.strategies import parse
-from geartrain.training.core import compute_accounting
 from geartrain.training.task.rng import fork_rng
 from tests.conformance.cases import SPECIALIZED_TASKS
 from tests.conformance.tasks import CurveFitTask

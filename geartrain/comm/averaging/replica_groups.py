@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from geartrain.comm.averaging.node_groups import assign_replica_groups
 from geartrain.comm.collectives.surviving_ranks import average_over_survivors
-from geartrain.training.core.compute_accounting import untimed
+from geartrain.common.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from geartrain.training.core.compute_accounting import untimed
+from geartrain.common.compute_accounting import untimed
 
 
 @untimed()  # computed once, on the host

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.training.core.compute_accounting import untimed
+from geartrain.common.compute_accounting import untimed
 
 CONNECTION_ERRORS = (RuntimeError,)
 """Exceptions that PyTorch raises when the connection to a peer breaks."""

@@ -22,7 +22,7 @@ from geartrain.comm.collectives.tree import tree_broadcast
 from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Transfer
-from geartrain.training.core.compute_accounting import cache_op_costs
+from geartrain.common.compute_accounting import cache_op_costs
 from geartrain.training.core.context import Context
 from geartrain.training.core.membership import Members
 

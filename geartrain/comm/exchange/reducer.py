@@ -24,8 +24,8 @@ from geartrain.comm.exchange.base import Phases, Reduction
 from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
 from geartrain.comm.exchange.server import SERVER_LOG_NAME
 from geartrain.comm.exchange.transfers import Sum, Transfer
+from geartrain.common.compute_accounting import cache_op_costs, untimed
 from geartrain.training.core.buckets import BucketLayout
-from geartrain.training.core.compute_accounting import cache_op_costs, untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.membership import Members
 

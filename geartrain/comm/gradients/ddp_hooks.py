@@ -19,8 +19,8 @@ from geartrain.comm.exchange.reducer import Reducer, bucket_specs
 from geartrain.comm.gradients.delay import GradientDelay
 from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
 from geartrain.comm.gradients.sparse_rows import SparseRows
+from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, bucket_layouts, trainable_parameters
-from geartrain.training.core.compute_accounting import repeatable_hook
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.hyperparameters import sgd_momentum

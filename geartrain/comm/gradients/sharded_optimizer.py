@@ -18,10 +18,10 @@ from geartrain.comm.gradients.shards import (
     shard_sizes,
     tensor_indices_per_shard,
 )
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.buckets import BucketLayout, is_gradient_unused, trainable_parameters
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.hyperparameters import CONFIGURATION_KEY
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.optimizer_step import OptimizerStep

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME, get_all_reduce
+from geartrain.common.compute_accounting import trace_forward
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.costs import terms as cost_terms
@@ -25,7 +26,6 @@ from geartrain.training.checkpoint.resharding import reshard_residuals
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.buckets import find_nonfinite_flag_param, trainable_parameters
-from geartrain.training.core.compute_accounting import trace_forward
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Positive

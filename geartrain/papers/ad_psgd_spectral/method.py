@@ -43,6 +43,7 @@ from geartrain.comm.averaging.node_groups import assign_replica_groups
 from geartrain.comm.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
 from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS, average_over_survivors, find_survivors
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, shard_layout
+from geartrain.common.compute_accounting import copy_or_simulate_copy
 from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     NO_PARTNERS,
     ActiveAverager,
@@ -64,7 +65,6 @@ from geartrain.simulator.costs.terms import (
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
-from geartrain.training.core.compute_accounting import copy_or_simulate_copy
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Requirements, Strategy

@@ -20,7 +20,7 @@ from torch import Tensor
 from geartrain.comm.averaging import gossip_graphs
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS
-from geartrain.training.core.compute_accounting import copy_or_simulate_copy
+from geartrain.common.compute_accounting import copy_or_simulate_copy
 from geartrain.training.core.context import BackgroundTask
 from geartrain.training.strategy_api import Context
 

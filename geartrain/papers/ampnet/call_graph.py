@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, fx, nn
 from torch.fx.proxy import GraphAppendingTracer, TraceError
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat import FakeTensorMode
 from geartrain.training.analysis.block_tracer import intercept_blocks
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.strategy_api import Batch, StrategyError, Task
 from geartrain.training.task.loss_group import call_in_loss_group

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, fx, nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.torch_compat.introspection import tensor_version
 from geartrain.papers.ampnet.call_graph import (
@@ -26,7 +27,6 @@ from geartrain.papers.ampnet.call_graph import (
 )
 from geartrain.papers.ampnet.messages import DataflowMessage, MessageKind
 from geartrain.papers.ampnet.placement import SubmodulePlacement, UpdateUnit
-from geartrain.training.core.compute_accounting import untimed
 
 _CONTROLLER_RANK = 0  # starts the micro-batches, so every rank tells it when it has finished one
 

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.collectives.p2p import post_send, wait_all
+from geartrain.common.compute_accounting import untimed
 from geartrain.papers.ampnet.call_graph import unsuitable_model_error
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.strategy_api import Context
 
 _HEADER_TAG = 1

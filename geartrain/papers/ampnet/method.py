@@ -10,6 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.papers.ampnet.call_graph import SubmoduleCallGraph, trace_submodule_calls
 from geartrain.papers.ampnet.executor import DataflowExecutor, MicrobatchLoss
@@ -20,7 +21,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.pipeline_stages import draw_seed
 from geartrain.training.batch_split import shard_range
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy, check_supports_meta

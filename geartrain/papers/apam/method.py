@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.shared_machine import SharedMachine, several_machines_error
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
@@ -27,7 +28,6 @@ from geartrain.strategies.servers.asynchronous import (
 )
 from geartrain.strategies.servers.asynchronous_strategy import AsyncServerStrategy
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.strategy import OnLostWorker, Paper, Requirements, Roles
 from geartrain.training.core.strategy_options import Momentum, Positive
 from geartrain.training.core.task_backward import TaskBackward

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.averaging.node_groups import create_node_groups
 from geartrain.comm.gradients.grad_reduce import AsyncGradReducer
+from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.common.errors import StrategyError
 from geartrain.papers.daso.node_average import LeaderChannel, intra_node_collective_cost, rotate_node_leaders
 from geartrain.papers.daso.schedule import LossAdaptiveSyncSchedule
@@ -35,7 +36,6 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import Bucket, bucket_layouts, trainable_parameters
-from geartrain.training.core.compute_accounting import repeatable_hook
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.strategy_api import Context, GradientSyncHooks, NoOpHooks, StepHooks, TrainingLoop

@@ -18,11 +18,11 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
+from geartrain.common.compute_accounting import add_simulated_op_time, untimed
+from geartrain.common.op_cost import OpCost
 from geartrain.papers.shared.graph.message_passing import NeighborSum, SortedEdges
 from geartrain.simulator.capture.current_device import simulated_device
 from geartrain.simulator.capture.op_cost import dtype_key
-from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
-from geartrain.training.core.op_cost import OpCost
 
 # These sizes are fixed, because the blocks decide the order of summation, which should not depend on the processor.
 _CORE_CACHE_BYTES = 2**20

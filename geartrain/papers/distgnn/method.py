@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 import torch
 import torch.distributed as dist
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.papers.distgnn.cache_blocking import BlockedSum
 from geartrain.papers.distgnn.model_check import check_model_can_be_partitioned
@@ -26,7 +27,6 @@ from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.papers.shared.graph.task import GRAPH_TASKS, GraphTask
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.strategy import Paper, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker

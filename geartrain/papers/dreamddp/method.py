@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.common.compute_accounting import untimed
 from geartrain.papers.dreamddp.layer_schedule import (
     Buckets,
     even_schedule,
@@ -27,7 +28,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.membership import Members
 from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count

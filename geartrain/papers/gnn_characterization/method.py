@@ -12,7 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import host_device_copy_cost, host_memory_copy_cost
 from geartrain.papers.gnn_characterization.sampler import NeighborSampler
 from geartrain.papers.shared.graph.batches import GraphBatches, NodeBatch
 from geartrain.papers.shared.graph.data import NodeGraph, compute_gcn_degrees, select_rows
@@ -23,8 +25,6 @@ from geartrain.simulator.capture.op_cost import stored_bytes
 from geartrain.simulator.compute.host_work import host_graph_sampling_cost
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
-from geartrain.training.core.op_cost import host_device_copy_cost, host_memory_copy_cost
 from geartrain.training.core.strategy import Paper, Strategy
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker

@@ -11,7 +11,9 @@ import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
 
+from geartrain.common.compute_accounting import add_simulated_op_time
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import OpCost
 from geartrain.papers.shared.sparse_linear.strategy import SparseLinearStrategy
 from geartrain.papers.shared.sparse_linear.task import SparseLinearProblem, SparseLinearTask
 from geartrain.papers.shared.sparse_linear.worker import (
@@ -28,8 +30,6 @@ from geartrain.simulator.costs.terms import Placement
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.workload.spec import Workload
 from geartrain.training.batch_split import shard_range
-from geartrain.training.core.compute_accounting import add_simulated_op_time
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.strategy import Paper, Roles, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Range, RankCount
 from geartrain.training.strategy_api import Context, Task, Worker

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from graphlib import TopologicalSorter
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import ComputeModel
-from geartrain.training.core.op_cost import OpCost
 
 Dependencies = Sequence[Collection[int]]
 """For each kernel, the indices of the earlier kernels that must finish before it starts."""

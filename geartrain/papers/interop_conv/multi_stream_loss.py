@@ -9,6 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.cache import LRUCache
+from geartrain.common.compute_accounting import add_simulated_op_time, untimed
+from geartrain.common.op_cost import OpCost
 from geartrain.papers.interop_conv.graph_runners import (
     CudaStreamGraphRunner,
     GraphExecution,
@@ -25,8 +27,6 @@ from geartrain.papers.interop_conv.operator_graph import OperatorGraph
 from geartrain.papers.interop_conv.step_capture import batch_shape_signature, record_training_step
 from geartrain.simulator.capture.current_device import simulated_device
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.strategy_api import Batch, Context, Task
 from geartrain.training.task.definition import LossOutput
 

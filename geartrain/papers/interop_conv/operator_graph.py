@@ -16,11 +16,11 @@ from torch import Tensor, fx
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import OpCost
 from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.simulator.capture.op_cost import ZERO_COST, estimate_op_cost
-from geartrain.training.core.op_cost import OpCost
 
 aten = torch.ops.aten
 _RNG_STATE = "random number generator"

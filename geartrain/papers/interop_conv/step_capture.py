@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat.introspection import has_backward_hooks
 from geartrain.papers.interop_conv.graph_runners import GraphExecution
 from geartrain.papers.interop_conv.operator_graph import (
@@ -15,7 +16,6 @@ from geartrain.papers.interop_conv.operator_graph import (
     record_operators,
 )
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.strategy_api import Batch, Task
 from geartrain.training.task.definition import loss_closure_and_globals
 from geartrain.training.task.loss_group import call_in_loss_group

@@ -29,9 +29,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.modules import is_view
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 
 # Lower bounds on d and rho. The second is relative to the largest s.

@@ -10,11 +10,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import TensorDataset
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.papers.manycore_snn.network import LIFNeuron, SpikingNetwork
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
 from geartrain.training.task.kind import TaskKind

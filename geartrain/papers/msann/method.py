@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.seeding import derive_seed
@@ -21,7 +22,6 @@ from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.backward import first_element
 from geartrain.training.core.buckets import find_nonfinite_flag_param
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.shardability import check_optimizer_shardable

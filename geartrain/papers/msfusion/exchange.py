@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
-from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
-from geartrain.training.core.op_cost import host_device_copy_cost
+from geartrain.common.compute_accounting import add_simulated_op_time, untimed
+from geartrain.common.op_cost import host_device_copy_cost
 from geartrain.training.strategy_api import Context, Stateful
 
 _NO_OWNER = -1

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import trace_forward, untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.torch_compat.modules import has_gradient_hooks
@@ -24,7 +25,6 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.buckets import find_nonfinite_flag_param
-from geartrain.training.core.compute_accounting import trace_forward, untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
 from geartrain.papers.one_weird_trick.forward import (
@@ -28,7 +29,6 @@ from geartrain.simulator.timing_only.step_graph_replay import StepGraphReplayWor
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.strategy import Paper, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Positive

@@ -18,13 +18,13 @@ from geartrain.comm.codecs.error_feedback import ErrorFeedback
 from geartrain.comm.codecs.top_k import PerTensorTopKCodec
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.exchange.reducer import bucket_specs
+from geartrain.common.compute_accounting import cache_op_costs
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
-from geartrain.training.core.compute_accounting import cache_op_costs
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Proportion

@@ -18,11 +18,11 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from geartrain.common.op_cost import OpCost
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.workload.spec import Kernel, Workload
-from geartrain.training.core.op_cost import OpCost
 
 _CONV_OP_NAME = "aten.convolution.default"
 _INPUT_TILE = 6

@@ -35,6 +35,7 @@ from geartrain.comm.collectives.background import HostTransfers
 from geartrain.comm.collectives.groups import new_world_group
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.gradients.grad_reduce import BlockingCollectiveGradReducer
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.papers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
@@ -51,7 +52,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Positive, Range, Size

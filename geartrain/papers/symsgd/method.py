@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from numpy.typing import DTypeLike, NDArray
 
+from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.shared_machine import SharedMachine
 from geartrain.papers.shared.sparse_linear.model import QUADRATIC_LOSSES
@@ -24,7 +25,6 @@ from geartrain.papers.shared.sparse_linear.worker import (
 )
 from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, count_row_multiply_adds
 from geartrain.training.batch_split import shard_range
-from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.strategy import Paper, Requirements, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Range
 from geartrain.training.strategy_api import Batches, Context, Task, Worker

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.papers.universal_perf.cost import TableWiseStepCost, embedding_table_specs
 from geartrain.simulator.costs.model import CostModel
@@ -20,7 +21,6 @@ from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost,
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.strategy import Paper, Strategy
 from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.search_space import SearchSpace

@@ -25,6 +25,7 @@ import psutil
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.calibration.kernel_fit import (
     HoldoutError,
     MatmulTiming,
@@ -40,7 +41,6 @@ from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.device_profile import DeviceProfile, HostOverheads
 from geartrain.simulator.compute.kernel_classes import KernelClass
 from geartrain.simulator.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
-from geartrain.training.core.op_cost import OpCost
 
 aten: Any = torch.ops.aten
 _CACHE_REUSE_DISTANCE_BYTES = 8 << 20  # moved between two uses of an input; chosen

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import TaskError
+from geartrain.common.op_cost import OpCost
 from geartrain.common.os_features import IS_POSIX
 from geartrain.simulator.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.simulator.compute.op_table import OpSignature, OpTimingEntry, TimingTable
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geartrain.common.compute_accounting import OpTimeAccumulator
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.capture.op_cost import ZERO_COST, estimate_op_cost
-from geartrain.training.core.compute_accounting import OpTimeAccumulator
-from geartrain.training.core.op_cost import OpCost
 
 _ATEN_COPY_OP = torch.ops.aten.copy_.default
 _copy_costs: dict[tuple[Any, ...], OpCost] = {}

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from geartrain.common.compute_accounting import op_time_accumulator
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import ComputeModel
-from geartrain.training.core.compute_accounting import op_time_accumulator
 
 
 def simulated_device() -> tuple[Device, ComputeModel] | None:

@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import is_repeatable_hook
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat.autograd_dispatch import next_autograd_sequence_nr
 from geartrain.common.torch_compat.autograd_graph import (
     AutogradGraph,
@@ -24,8 +26,6 @@ from geartrain.common.torch_compat.autograd_graph import (
     read_autograd_graph,
 )
 from geartrain.common.torch_compat.introspection import storage_data_address
-from geartrain.training.core.compute_accounting import is_repeatable_hook
-from geartrain.training.core.op_cost import OpCost
 
 _SPECIAL_FLOATS = frozenset({-2.0, -1.0, -0.5, 0.0, 0.5, 1.0, 2.0, 3.0})
 """Factors and exponents for which backward formulas have shortcuts. Others, such as an annealed weight, are alike."""

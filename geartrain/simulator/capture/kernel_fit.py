@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
 
+from geartrain.common.op_cost import EmbeddingLookup, OpCost
 from geartrain.simulator.workload.spec import BatchDependentDim, Kernel, LinearInBatchSize
-from geartrain.training.core.op_cost import EmbeddingLookup, OpCost
 
 _EMBEDDING_ARG_POSITIONS = {"aten.embedding.default": (0, 1), "aten._embedding_bag.default": (0, 1)}
 """Argument positions of the table and the indices for each embedding operator."""

@@ -21,11 +21,11 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import flop_registry
 
 from geartrain.common.cache import LRUCache
+from geartrain.common.compute_accounting import redirect_op_costs_to
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.autograd_dispatch import sparse_stored_numel
 from geartrain.common.torch_compat.introspection import operator_schema
-from geartrain.training.core.compute_accounting import redirect_op_costs_to
-from geartrain.training.core.op_cost import OpCost
 
 ZERO_COST = OpCost(name="free", flop=0.0, nbytes=0.0, num_kernels=0)
 """The device cost of a view, an uninitialized allocation or a collective."""

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.input_files import read_json, record_input_file, validate_data
+from geartrain.common.op_cost import OpCost
 from geartrain.common.output_files import write_files_atomically
 from geartrain.common.units import BANDWIDTH, BYTE_SIZE
 from geartrain.simulator.cluster.device import Device, is_same_device_model
@@ -30,7 +31,6 @@ from geartrain.simulator.compute.op_table import (
     FlopOrByteCount,
     Seconds,
 )
-from geartrain.training.core.op_cost import OpCost
 
 _FILE_FORMAT_TAG = "geartrain profile 1"
 _MAX_FILE_BYTES = 2**28  # chosen

@@ -22,7 +22,7 @@ import math
 from functools import lru_cache
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.training.core.op_cost import EmbeddingLookup
+from geartrain.common.op_cost import EmbeddingLookup
 
 _ELEMENT_BYTES = 4
 _SECTOR_BYTES = 32

@@ -15,15 +15,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.cluster.spec import Host
-from geartrain.training.core.op_cost import (
+from geartrain.common.op_cost import (
     DISK_OP,
     HOST_COPY_OP,
     HOST_GATHER_OP,
     HOST_UPDATE_OP,
     OpCost,
 )
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.cluster.spec import Host
 
 _HOST_SAMPLING_OP = "sample edges on the host"
 _HOST_LOOP_OP = "compiled loop on the host"

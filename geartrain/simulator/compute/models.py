@@ -21,6 +21,7 @@ from typing import Any
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.op_cost import OpCost
 from geartrain.common.units import format_exact
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.spec import Cluster
@@ -35,7 +36,6 @@ from geartrain.simulator.compute.kernel_efficiency import (
 from geartrain.simulator.compute.matmul_dims import equivalent_matmul_dims
 from geartrain.simulator.compute.op_table import TimingTable
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Kernel, Layer, Workload
-from geartrain.training.core.op_cost import OpCost
 
 ComputeTimeFn = Callable[[Sequence[OpCost]], float]
 """Function that returns the seconds a sequence of operators takes on the slowest worker."""

@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs import terms as cost_terms
@@ -28,7 +29,6 @@ from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.servers.async_sgd import AsyncSGD
 from geartrain.strategies.servers.asynchronous import AsyncServerConfig
 from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
-from geartrain.training.core.op_cost import OpCost
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel, ComputeTimeFn
 from geartrain.simulator.step_cost import Cost, Traffic
-from geartrain.training.core.op_cost import OpCost
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
@@ -19,7 +20,6 @@ from geartrain.simulator.graph.partitioned_model import PartitionedModel, partit
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.layout import REPLICATE_AXES, ParallelLayout
 

@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel, ComputeTimeFn
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import BucketCost, Shapes, make_time_estimator, with_server_memory
 from geartrain.simulator.step_cost import Cost, sum_traffic
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.op_cost import OpCost
 
 BucketCostFn = Callable[[Shapes, str, ComputeTimeFn], BucketCost]
 """Maps a bucket's tensor shapes, its dtype such as "bf16", and a timer of operators to its cost on several workers."""

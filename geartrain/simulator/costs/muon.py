@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 from geartrain.common.cache import IdentityKey, LRUCache
+from geartrain.common.compute_accounting import untimed
 from geartrain.simulator.capture.kernel_fit import KernelCostFitter
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.workload.spec import ParameterSpec, Workload
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.muon import MuonWithAdamW
 
 _workloads: LRUCache[Workload] = LRUCache(16)

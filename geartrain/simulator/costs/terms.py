@@ -10,6 +10,7 @@ from operator import add
 
 from geartrain.common.cache import IdentityKey
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import OpCost as OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement as Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
@@ -31,7 +32,6 @@ from geartrain.simulator.workload.spec import Workload as Workload
 from geartrain.training import batch_split
 from geartrain.training.batch_split import DataShardFn
 from geartrain.training.core.bucket_plan import assign_buckets
-from geartrain.training.core.op_cost import OpCost as OpCost
 from geartrain.training.core.services import ServicePlacement
 
 

@@ -12,6 +12,7 @@ from geartrain.comm.exchange.gtop_k import MergeAndBroadcast
 from geartrain.comm.exchange.server import RoundTrip
 from geartrain.comm.exchange.transfers import Gather, Max, Sum, Transfer, Transpose
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeTimeFn
@@ -19,7 +20,6 @@ from geartrain.simulator.network import p2p_collectives
 from geartrain.simulator.network.transfer_times import native_collective_cost, transfer_time
 from geartrain.simulator.step_cost import Traffic, sum_traffic_by_rank
 from geartrain.training.analysis.allocations import AllocationTracker
-from geartrain.training.core.op_cost import OpCost
 
 TransferCost = tuple[float, tuple[Traffic, ...]]
 """Seconds from a simultaneous start until all data has arrived, and each worker's traffic."""

@@ -23,15 +23,15 @@ from typing import Any
 
 from torch import Tensor
 
+from geartrain.common import compute_accounting
+from geartrain.common.compute_accounting import OpCostSequence
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import DispatchMode, FakeTensor
 from geartrain.common.torch_compat.data_attribute import count_foreach_write
 from geartrain.common.torch_compat.introspection import has_own_dispatch
 from geartrain.simulator.capture.copy_cost import add_copy_cost
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
-from geartrain.training.core import compute_accounting
-from geartrain.training.core.compute_accounting import OpCostSequence
-from geartrain.training.core.op_cost import OpCost
 
 DEVICE_SECONDS_KEY = "device_charged"
 SLEPT_SECONDS_KEY = "device_slept"

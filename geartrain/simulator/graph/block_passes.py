@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from itertools import groupby
 
+from geartrain.common.op_cost import EmbeddingLookup, OpCost, host_device_copy_cost
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile
 from geartrain.simulator.graph.kernel_fusion import (
@@ -33,7 +34,6 @@ from geartrain.simulator.workload.spec import BatchDependentDim, Kernel, Layer, 
 from geartrain.simulator.workload.transforms import ELEMENT_SIZES, input_bytes, with_kernels, with_weight_casts
 from geartrain.strategies.model_parallel.layout.fsdp_units import has_no_empty_shard
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
-from geartrain.training.core.op_cost import EmbeddingLookup, OpCost, host_device_copy_cost
 from geartrain.training.layout import ActivationCheckpoint, BlockPlan, CollectiveKind, MeshAxes
 
 _TP_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"columns": "columns", "between": "between", "rows": "rows"}

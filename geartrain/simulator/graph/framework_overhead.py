@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from geartrain.common.cache import IdentityKey, LRUCache
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.async_launch import HostAndDeviceClocks, KernelLaunch
 from geartrain.simulator.compute.kernel_classes import COMPUTE_BOUND, FUSED_OP_NAME, kernel_class
 from geartrain.simulator.compute.models import ComputeModel, FittedCompute
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile, FrameworkTiming, load_framework
-from geartrain.training.core.op_cost import OpCost
 
 _FLASH1_SLOWDOWN = 2.0
 """Time of FlashAttention 1 relative to version 2 (Dao 2023, arXiv 2307.08691)."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from geartrain.training.core.op_cost import OpCost
+from geartrain.common.op_cost import OpCost
 from geartrain.training.layout import CollectiveKind, MeshAxes
 
 

@@ -10,6 +10,13 @@ from itertools import groupby, islice
 from operator import attrgetter
 from typing import TypeVar
 
+from geartrain.common.op_cost import (
+    OpCost,
+    disk_transfer_cost,
+    host_device_copy_cost,
+    host_memory_copy_cost,
+    host_optimizer_step_cost,
+)
 from geartrain.simulator.compute.models import optimizer_step_op_cost
 from geartrain.simulator.graph.block_passes import BlockSharding, build_block_subgraph, shard_and_fuse_layers
 from geartrain.simulator.graph.kernel_sharding import find_matmul, numel_per_sample
@@ -27,13 +34,6 @@ from geartrain.simulator.graph.nodes import (
 from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, PartitionedModel, RankLocalModelBlock
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
 from geartrain.strategies.model_parallel.layout.two_level_collectives import two_level_chunk_sizes, two_level_phases
-from geartrain.training.core.op_cost import (
-    OpCost,
-    disk_transfer_cost,
-    host_device_copy_cost,
-    host_memory_copy_cost,
-    host_optimizer_step_cost,
-)
 from geartrain.training.layout import BlockPlan, CollectiveKind, MeshAxes, ParallelLayout, exclude_axes
 
 _ELEMENT_SIZES: dict[str | None, int] = {"fp32": 4, "bf16": 2, "fp16": 2}

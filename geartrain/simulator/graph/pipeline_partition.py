@@ -10,6 +10,7 @@ import numpy as np
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.block_passes import BlockSharding, build_block_subgraph
@@ -19,7 +20,6 @@ from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
 from geartrain.training.batch_split import even_split_size
 from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.layout import ParallelLayout
 
 _seconds_by_block: LRUCache[float] = LRUCache(512)

@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.async_launch import HostAndDeviceClocks
 from geartrain.simulator.compute.host_work import HOST_OPS, host_resources_per_rank
@@ -30,7 +31,6 @@ from geartrain.simulator.graph.nodes import (
     WaitEvent,
 )
 from geartrain.simulator.network.transfer_times import CommTime
-from geartrain.training.core.op_cost import OpCost
 
 
 class StreamBusyTime(NamedTuple):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.simulator.graph.kernel_sharding import (
     find_matmul,
@@ -17,7 +18,6 @@ from geartrain.simulator.graph.nodes import Allocate, AsyncCollective, GraphNode
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Kernel, Layer, Workload
 from geartrain.simulator.workload.transforms import ELEMENT_SIZES
 from geartrain.training.batch_split import even_split_size
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.layout import ParallelLayout, ShardedHead
 
 

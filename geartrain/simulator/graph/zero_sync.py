@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
+from geartrain.common.op_cost import host_device_copy_cost, host_optimizer_step_cost
 from geartrain.simulator.graph.nodes import Allocate, AsyncHostOp, MeshCollective, WaitEvent
 from geartrain.simulator.graph.parameter_sync import GraphNodeRecorder, ParameterSyncModel
 from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, PartitionedModel
-from geartrain.training.core.op_cost import host_device_copy_cost, host_optimizer_step_cost
 from geartrain.training.layout import CollectiveKind, MeshAxes
 
 _REDUCE_BUCKET_NUMEL = 500_000_000  # reduce_bucket_size; allocated in full, however small the model is

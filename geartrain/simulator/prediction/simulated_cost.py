@@ -139,8 +139,8 @@ class _MetaTrainingProgram:
         return _StrategyMemory(footprint.peak_bytes, owned_grad_bytes)
 
     def _train(self, ctx: Context, footprint: AllocationTracker | None = None) -> int:
+        from geartrain.common.compute_accounting import untimed
         from geartrain.training.core.buckets import trainable_parameters
-        from geartrain.training.core.compute_accounting import untimed
         from geartrain.training.core.worker import Service
         from geartrain.training.rounds import Rounds, plan_clients
         from geartrain.training.trainer import Trainer, make_worker_batches

@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.op_cost import OpCost
 from geartrain.common.options import Option
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.autograd_dispatch import TO_COPY_OP
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache, has_cost_formula
 from geartrain.simulator.simulated.compute_pool import ComputePool
-from geartrain.training.core.op_cost import OpCost
 
 _COPY_OP = torch.ops.aten.copy_.default
 

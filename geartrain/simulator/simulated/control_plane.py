@@ -8,13 +8,13 @@ from typing import Any, TypeVar
 
 import torch
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat import tree_map
 from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler, SimEvent
 from geartrain.simulator.simulated.meetings import get_meeting
 from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler
 from geartrain.simulator.simulated.state import RankState, SimulationState
 from geartrain.simulator.simulated.tape import PostProgress, ReadLoopTime, WaitUntil
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import (
     FIRST_STEP_LOG_NAME,

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Literal
 import torch
 import torch.distributed as dist
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import Store, add_group_to_world, make_local_store, set_default_group
@@ -65,7 +66,6 @@ from geartrain.simulator.simulated.state import RankState, SimulationState
 from geartrain.simulator.simulated.tape import MarkSpan, MarkStep, RankTape
 from geartrain.simulator.timing_only.binding import bind_timing_only
 from geartrain.training.checkpoint.files import read_checkpoint_metadata
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.training.core.datagrams import DatagramEndpoint
 from geartrain.training.core.services import ServicePlacement

@@ -16,11 +16,11 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from geartrain.common.compute_accounting import HOST_SYNC, OpCostSequence, redirect_callbacks_to
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.capture.forward_trace import BackwardPass, ForwardOpTrace
 from geartrain.simulator.capture.op_cost import iter_tensors
 from geartrain.simulator.simulated.state import SimulationState
-from geartrain.training.core.compute_accounting import HOST_SYNC, OpCostSequence, redirect_callbacks_to
-from geartrain.training.core.op_cost import OpCost
 
 MAX_CACHED_REGIONS = 256
 """Maximum number of code regions per rank whose operator costs are cached (heuristic). Each batch shape adds some."""

@@ -18,6 +18,9 @@ from typing import Any
 
 from torch import Tensor
 
+from geartrain.common import compute_accounting
+from geartrain.common.compute_accounting import COLLECTIVE_LAUNCH, HOST_SYNC, OpCostSequence
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, FakeTensor, OpOverload
 from geartrain.common.torch_compat.data_attribute import count_foreach_write
 from geartrain.common.torch_compat.introspection import has_own_dispatch
@@ -34,9 +37,6 @@ from geartrain.simulator.graph.framework_overhead import framework_comm_overhead
 from geartrain.simulator.simulated.discrete_event.scheduler import SimThread, SimulationStopped
 from geartrain.simulator.simulated.op_cost_cache import OpLog, RepeatedOpCostCache
 from geartrain.simulator.simulated.state import SimulationState
-from geartrain.training.core import compute_accounting
-from geartrain.training.core.compute_accounting import COLLECTIVE_LAUNCH, HOST_SYNC, OpCostSequence
-from geartrain.training.core.op_cost import OpCost
 
 
 class ComputeSpeedSampler:

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
+from geartrain.common import compute_accounting
 from geartrain.common.errors import RunError
 from geartrain.common.garbage_collection import collect_garbage_less_often
 from geartrain.common.seeding import derive_seed
@@ -31,7 +32,6 @@ from geartrain.simulator.simulated.discrete_event.scheduler import SimThread
 from geartrain.simulator.simulated.link_faults import SimulatedLinkFaults
 from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.simulator.simulated.state import RankState, SimThreadState, SimulationState
-from geartrain.training.core import compute_accounting
 from geartrain.training.trace.rank_log import RankLog, RunRecord
 
 GC_THRESHOLD = 20_000

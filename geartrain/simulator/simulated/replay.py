@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from geartrain.common.compute_accounting import OpCostSequence, add_simulated_op_times
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall, without_dispatch_modes
 from geartrain.simulator.simulated.control_plane import SimulatedCoordinationLog, get_log_buffer
 from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent
@@ -36,7 +37,6 @@ from geartrain.simulator.simulated.tape import (
     TensorSize,
     WaitUntil,
 )
-from geartrain.training.core.compute_accounting import OpCostSequence, add_simulated_op_times
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME, REQUEST_LOG_NAME, CoordinationMessage, LoopEvent
 from geartrain.training.early_stopping import EarlyStoppingMonitor, FirstStepBegan, ModelEvaluated

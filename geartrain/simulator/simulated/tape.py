@@ -9,10 +9,10 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from geartrain.common.compute_accounting import OpCostSequence
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import CollectiveCall
-from geartrain.training.core.compute_accounting import OpCostSequence
 from geartrain.training.core.control_plane import CoordinationMessage, LoopEvent
-from geartrain.training.core.op_cost import OpCost
 
 TensorSize = tuple[int, torch.dtype]
 """The number of elements and their type."""

@@ -19,11 +19,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import OpCostSequence, is_op_timing_paused, redirect_op_costs_to
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
 from geartrain.simulator.capture.copy_cost import add_copy_cost
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
-from geartrain.training.core.compute_accounting import OpCostSequence, is_op_timing_paused, redirect_op_costs_to
-from geartrain.training.core.op_cost import OpCost
 
 GradState = tuple[bool, bool]
 """A parameter's `(requires_grad, has a gradient)` flags."""

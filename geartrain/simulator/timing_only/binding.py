@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.simulator.costs.muon import workload_with_muon
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.simulator.graph.framework_profiles import framework_for_layout
@@ -15,7 +16,6 @@ from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import CheckpointOptions
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker

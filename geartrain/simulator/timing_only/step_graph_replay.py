@@ -13,6 +13,14 @@ from torch import Tensor, nn
 
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.common.compute_accounting import (
+    COLLECTIVE_LAUNCH,
+    HOST_SYNC,
+    OpCostSequence,
+    add_simulated_op_time,
+    add_simulated_op_times,
+)
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch_modes
 from geartrain.simulator.costs.cross_replica import workload_of_local_shards
 from geartrain.simulator.graph.builder import build_step_graph
@@ -31,16 +39,8 @@ from geartrain.simulator.graph.partitioned_model import PartitionedModel, partit
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
-from geartrain.training.core.compute_accounting import (
-    COLLECTIVE_LAUNCH,
-    HOST_SYNC,
-    OpCostSequence,
-    add_simulated_op_time,
-    add_simulated_op_times,
-)
 from geartrain.training.core.context import Context
 from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.sharded_replicas import replica_context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.task_worker import TaskWorker

@@ -17,7 +17,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import OpCostSequence, add_simulated_op_time, add_simulated_op_times
 from geartrain.common.errors import TaskError
+from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import post_accumulate_grad_hooks, without_dispatch_modes
 from geartrain.common.torch_compat.introspection import has_backward_hooks, has_forward_hooks
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
@@ -25,8 +27,6 @@ from geartrain.simulator.timing_only.backward_recorder import GradState, Recorde
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, Workload
 from geartrain.training.analysis.structure import Block
 from geartrain.training.batch_split import shard_range
-from geartrain.training.core.compute_accounting import OpCostSequence, add_simulated_op_time, add_simulated_op_times
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+from geartrain.common.op_cost import EmbeddingLookup
 from geartrain.common.option_strings import GivenOptions
 from geartrain.training.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
-from geartrain.training.core.op_cost import EmbeddingLookup
 
 LinearInBatchSize = tuple[float, float]
 """A linear function of the batch size b, as `(fixed, per_sample)`: `fixed + b * per_sample`."""

@@ -12,10 +12,10 @@ from torch.optim import Optimizer
 
 from geartrain.comm.codecs.base import at_least_fp32, nan_if_nonfinite, pack_bytes, unpack_bytes
 from geartrain.comm.codecs.dct import DCTTopK
+from geartrain.common.compute_accounting import cache_op_costs
 from geartrain.common.torch_compat import all_gather_single, mark_optimizer_stepped
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.compute_accounting import cache_op_costs
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import AccumulationOptions, Count, Momentum, Positive

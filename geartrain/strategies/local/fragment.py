@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
-from geartrain.training.core.compute_accounting import cache_op_costs
+from geartrain.common.compute_accounting import cache_op_costs
 from geartrain.training.core.hyperparameters import SCHEDULED_OPTIONS
 from geartrain.training.task.optimizer_mode import enter_train_mode
 

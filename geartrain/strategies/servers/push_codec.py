@@ -10,7 +10,7 @@ from torch import Tensor
 from geartrain.comm.codecs.base import BucketSpec, CodecState, Payload, pack_bytes, unpack_bytes
 from geartrain.comm.codecs.error_feedback import ErrorFeedback
 from geartrain.comm.exchange.parts import ExchangeParts
-from geartrain.training.core.compute_accounting import untimed
+from geartrain.common.compute_accounting import untimed
 
 
 def chunk_spec(chunk: Tensor) -> BucketSpec:

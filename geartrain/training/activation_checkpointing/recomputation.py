@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
+from geartrain.common.compute_accounting import add_simulated_op_time, is_on_simulated_device
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import host_device_copy_cost
 from geartrain.training.analysis.model_blocks import block_names
 from geartrain.training.compilation import InnerForward
-from geartrain.training.core.compute_accounting import add_simulated_op_time, is_on_simulated_device
-from geartrain.training.core.op_cost import host_device_copy_cost
 from geartrain.training.layout import ActivationCheckpoint, ParallelLayout
 from geartrain.training.side_effects import preserved_buffers
 from geartrain.training.task.parameter_watch import guarded_recomputed_block

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.training.activation_checkpointing.recomputation import apply_activation_checkpointing
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.shardability import is_optimizer_shardable

@@ -15,6 +15,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import RunError
 from geartrain.common.output_files import (
     check_no_symlinks,
@@ -30,7 +31,6 @@ from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.training.checkpoint.frozen import check_same_base, omitted_checksums
 from geartrain.training.checkpoint.health import is_running_statistic
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CHECKPOINT_LOG_NAME
 from geartrain.training.core.gatherings import Gathering

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_no_symlinks, lock_folder, make_folder, wrap_write_errors
@@ -44,7 +45,6 @@ from geartrain.training.checkpoint.serialization import (
     report_invalid_state,
 )
 from geartrain.training.checkpoint.writer import CheckpointWriter, Snapshot
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CoordinationMessage
 from geartrain.training.core.hyperparameters import collect_applied_changes

@@ -11,16 +11,16 @@ import torch
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 
-from geartrain.common.torch_compat import has_step_hooks, run_backward
-from geartrain.common.torch_compat.autograd_dispatch import has_unmodified_step
-from geartrain.training.core.compute_accounting import (
+from geartrain.common.compute_accounting import (
     add_simulated_op_time,
     is_op_timing_active,
     run_traced_backward,
     run_with_cached_costs,
     untimed,
 )
-from geartrain.training.core.op_cost import host_optimizer_step_cost
+from geartrain.common.op_cost import host_optimizer_step_cost
+from geartrain.common.torch_compat import has_step_hooks, run_backward
+from geartrain.common.torch_compat.autograd_dispatch import has_unmodified_step
 
 _REPEATABLE_OPTIMIZERS = frozenset(
     {optim.Adadelta, optim.Adagrad, optim.Adam, optim.Adamax, optim.AdamW, optim.NAdam, optim.RMSprop, optim.SGD}

@@ -26,9 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from geartrain.common.errors import RunError
-from geartrain.training.core.bucket_plan import assign_buckets
-from geartrain.training.core.compute_accounting import (
+from geartrain.common.compute_accounting import (
     call_outside_cached_costs,
     copy_or_simulate_copy,
     is_op_timing_active,
@@ -36,6 +34,8 @@ from geartrain.training.core.compute_accounting import (
     run_with_cached_costs,
     untimed,
 )
+from geartrain.common.errors import RunError
+from geartrain.training.core.bucket_plan import assign_buckets
 
 
 @dataclass(frozen=True)

@@ -27,8 +27,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, bucket_layouts, trainable_parameters
-from geartrain.training.core.compute_accounting import repeatable_hook
 from geartrain.training.core.context import Context
 from geartrain.training.core.exchange_timer import ExchangeTimer, GivesHint
 from geartrain.training.core.pace import Pace

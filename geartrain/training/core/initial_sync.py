@@ -14,13 +14,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.introspection import holds_no_data
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.bucket_plan import assign_buckets
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.gatherings import WorkerGatherings
 from geartrain.training.core.hooks import TrainingLoop

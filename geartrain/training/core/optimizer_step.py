@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
 from geartrain.training.core.backward import optimizer_parameters, step_optimizer
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.hyperparameters import (
     CONFIGURATION_KEY,
     SCHEDULED_OPTIONS,

@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.data_attribute import set_data
@@ -28,7 +29,6 @@ from geartrain.training.core.after_step import (
     ShardedOperators,
     missing_parameters_error,
 )
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CoordinationMessage, LogSummary
 from geartrain.training.core.gatherings import WorkerGatherings

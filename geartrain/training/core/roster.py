@@ -26,12 +26,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import RankFailed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import tree_map
 from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.units import format_time
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import MEMBERSHIP_LOG_NAME, CoordinationMessage
 from geartrain.training.core.membership import Members, Membership, SharedState

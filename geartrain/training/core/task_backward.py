@@ -16,10 +16,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from geartrain.common.compute_accounting import repeatable_hook, trace_forward
 from geartrain.common.torch_compat import scale_tensors_in_place
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.buckets import GradientBuckets, find_nonfinite_flag_param, trainable_parameters
-from geartrain.training.core.compute_accounting import repeatable_hook, trace_forward
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.stateful import Stateful
 from geartrain.training.task.batch import Batch

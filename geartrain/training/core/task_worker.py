@@ -18,9 +18,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from geartrain.common.compute_accounting import is_repeatable_hook, repeatable_hook, trace_forward
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.buckets import bucket_layouts, find_nonfinite_flag_param, trainable_parameters
-from geartrain.training.core.compute_accounting import is_repeatable_hook, repeatable_hook, trace_forward
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import GradientSyncHooks, StepHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_weights, start_from_first_worker

@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.clients import ClientData, clients_of
 from geartrain.training.task.data_source import DataSource

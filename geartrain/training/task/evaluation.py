@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from torch import nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import RunError
 from geartrain.common.metric_names import TRAINING_SET_LOSS
 from geartrain.common.progress import note_progress
 from geartrain.common.torch_compat.rank_view import GroupView
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.clients import ClientData
 from geartrain.training.task.definition import (

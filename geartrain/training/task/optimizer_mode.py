@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.training.core.compute_accounting import untimed
+from geartrain.common.compute_accounting import untimed
 
 
 def has_eval_mode(optimizer: object) -> bool:

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from geartrain.training.core.compute_accounting import untimed
+from geartrain.common.compute_accounting import untimed
 from geartrain.training.core.hooks import StepHooks
 from geartrain.training.core.local_shards import local_tensor
 

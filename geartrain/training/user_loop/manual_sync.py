@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat import num_collectives_started
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
 

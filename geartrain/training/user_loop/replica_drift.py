@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.training.core.backward import optimizer_parameters
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from torch import nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.units import format_time
 from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.simulator.compute.models import Roofline
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.exchange_timer import StepSplit
 from geartrain.training.task.definition import Task
 from geartrain.tuning.auto import rule

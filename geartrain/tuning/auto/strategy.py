@@ -12,6 +12,7 @@ import psutil
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_time
 from geartrain.run.choice import format_choice
@@ -23,7 +24,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.checkpoint.resharding import LazyWorkerStates
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.membership import Members
 from geartrain.training.core.strategy import Paper, Requirements, Strategy, TrainingEffect
 from geartrain.training.strategy_api import Context, StepHooks, Task, TaskWorker, TrainingLoop

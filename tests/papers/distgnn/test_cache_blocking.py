@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from geartrain.common.compute_accounting import redirect_op_costs_to
 from geartrain.papers.distgnn import cache_blocking
 from geartrain.papers.distgnn.cache_blocking import BlockedSum, count_blocks
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, xeon_machines
 from geartrain.simulator.cluster.device import load_device
-from geartrain.training.core.compute_accounting import redirect_op_costs_to
 from tests import graphs
 from tests.graphs import assert_matches_plain_loop, random_graph
 

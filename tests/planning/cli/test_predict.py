@@ -11,6 +11,7 @@ from geartrain.common.errors import (
     UnitError,
     UnknownNameError,
 )
+from geartrain.common.op_cost import EmbeddingLookup
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.parser import parse_compute
 from geartrain.simulator.prediction.estimate import predict_one
@@ -18,7 +19,6 @@ from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.workload.spec import Kernel, Layer, Workload
 from geartrain.simulator.workload.transforms import with_zipf_embedding_lookups
 from geartrain.strategies import parse
-from geartrain.training.core.op_cost import EmbeddingLookup
 from tests.cli.calls import assert_rejected, named_options, rejection
 
 DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.op_cost import EmbeddingLookup
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
-from geartrain.training.core.op_cost import EmbeddingLookup
 from tests.tracing import trace_workload
 
 

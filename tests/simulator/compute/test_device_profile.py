@@ -3,6 +3,7 @@
 import pytest
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.op_cost import EmbeddingLookup, OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.device_profile import DeviceProfile, HostOverheads, ProfiledCompute, load_profile
 from geartrain.simulator.compute.embedding_lookup import lookup_seconds
@@ -10,7 +11,6 @@ from geartrain.simulator.compute.kernel_curves import KernelTimeCurve, MatmulTim
 from geartrain.simulator.compute.models import KernelLaunch, Roofline, step_times
 from geartrain.simulator.compute.parser import parse_compute
 from geartrain.simulator.workload.spec import Kernel, Layer, Workload
-from geartrain.training.core.op_cost import EmbeddingLookup, OpCost
 from tests.raising import raises_unknown_name
 
 DEVICE = Device(

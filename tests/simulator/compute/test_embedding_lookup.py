@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.op_cost import EmbeddingLookup
 from geartrain.simulator.compute.embedding_lookup import cache_hit_rate, lookup_seconds
-from geartrain.training.core.op_cost import EmbeddingLookup
 
 
 def uniform_hit_rate(rows, lookups, room):

@@ -3,13 +3,13 @@
 import pytest
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.op_cost import EmbeddingLookup, OpCost
 from geartrain.simulator.compute.kernel_classes import kernel_class
 from geartrain.simulator.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.simulator.compute.matmul_dims import MatmulDims, attention_qk_matmul_dims, convolution_dims, matmul_dims
 from geartrain.simulator.compute.models import MeasuredCompute, forward_op_cost, kernel_op_cost, step_times
 from geartrain.simulator.compute.op_table import OpTimingEntry, TimingTable
 from geartrain.simulator.workload.spec import Kernel, Layer, Workload
-from geartrain.training.core.op_cost import EmbeddingLookup, OpCost
 from tests.simulator.compute.test_models import DEVICE
 
 MM = Kernel(

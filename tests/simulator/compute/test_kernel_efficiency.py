@@ -8,12 +8,12 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster import list_devices, load_device
 from geartrain.simulator.cluster.fields import MeasuredGpu
 from geartrain.simulator.compute.kernel_efficiency import load_kernel_efficiencies
 from geartrain.simulator.compute.matmul_dims import MatmulDims, matmul_dims
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
-from geartrain.training.core.op_cost import OpCost
 
 
 def matmul(m, n, k, dtype="bf16"):

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from geartrain.common.errors import ConfigurationError, UnitError, UnknownNameError
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import (
     ConstantCompute,
@@ -16,7 +17,6 @@ from geartrain.simulator.compute.models import (
 from geartrain.simulator.compute.op_table import OpTimingEntry, TimingTable
 from geartrain.simulator.compute.parser import parse_compute
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
-from geartrain.training.core.op_cost import OpCost
 
 DEVICE = Device(
     name="by hand",

@@ -5,13 +5,13 @@ import json
 import pytest
 
 from benchmarks.accuracy.device_profiles import DEVICES, make
+from geartrain.common.op_cost import EmbeddingLookup, OpCost
 from geartrain.simulator.cluster import find_provenance
 from geartrain.simulator.cluster.measurements import PROVENANCE_PREFIXES
 from geartrain.simulator.compute.device_profile import ProfiledCompute, list_profiles, load_profile
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.compute.parser import parse_compute
 from geartrain.simulator.models.workloads import get_workload
-from geartrain.training.core.op_cost import EmbeddingLookup, OpCost
 
 
 def test_profile_files_match_generator():

@@ -5,7 +5,7 @@ import time
 import torch
 import torch.distributed as dist
 
-from geartrain.training.core.compute_accounting import untimed
+from geartrain.common.compute_accounting import untimed
 from geartrain.training.core.context import Context
 
 SIZE = 4_000_000

@@ -2,11 +2,11 @@
 
 import pytest
 
+from geartrain.common.op_cost import EmbeddingLookup
 from geartrain.simulator.models import trace_cache as module
 from geartrain.simulator.models.trace_cache import cached_workload
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec, StepMemory, Workload
 from geartrain.training.analysis.structure import Block
-from geartrain.training.core.op_cost import EmbeddingLookup
 
 KERNEL = Kernel(
     op="aten.embedding.default",

@@ -2,9 +2,9 @@
 
 import pytest
 
+from geartrain.common.op_cost import EmbeddingLookup
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.prediction.estimate import predict_one
-from geartrain.training.core.op_cost import EmbeddingLookup
 from tests.simulator.prediction.toy_setup import (
     fixed_cost,
     kernel,

@@ -5,6 +5,8 @@ from dataclasses import replace
 import pytest
 import torch
 
+from geartrain.common.compute_accounting import add_simulated_op_time
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.device_profile import HostOverheads, ProfiledCompute
 from geartrain.simulator.compute.models import step_times
@@ -12,8 +14,6 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.simulator.workload.spec import ParameterSpec, Workload
 from geartrain.strategies import parse
-from geartrain.training.core.compute_accounting import add_simulated_op_time
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.trainer import Trainer
 from tests.simulator.compute.test_device_profile import RELU, make_layer, profile
 

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from geartrain.common.compute_accounting import run_with_cached_costs
 from geartrain.common.errors import RankFailed
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
@@ -20,7 +21,6 @@ from geartrain.simulator.simulated import op_cost_cache
 from geartrain.simulator.simulated.compute_pool import ComputePool
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.core.compute_accounting import run_with_cached_costs
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer

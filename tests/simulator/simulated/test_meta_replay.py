@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 import geartrain as gt
 from geartrain.attach import attach
+from geartrain.common.compute_accounting import copy_or_simulate_copy, untimed
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.torch_compat import post_accumulate_grad_hooks
 from geartrain.simulator.cluster import load_cluster, parse_cluster
@@ -22,7 +23,6 @@ from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.compute_accounting import copy_or_simulate_copy, untimed
 from geartrain.training.core.strategy import Requirements
 from geartrain.training.trainer import Trainer
 from geartrain.tuning.auto.strategy import Auto

@@ -15,6 +15,13 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
+from geartrain.common.compute_accounting import (
+    add_simulated_op_time,
+    cache_op_costs,
+    call_outside_cached_costs,
+    run_with_cached_costs,
+)
+from geartrain.common.op_cost import OpCost
 from geartrain.simulator.capture.op_cost import OpCostCache
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
@@ -23,14 +30,7 @@ from geartrain.simulator.simulated import op_cost_cache
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
-from geartrain.training.core.compute_accounting import (
-    add_simulated_op_time,
-    cache_op_costs,
-    call_outside_cached_costs,
-    run_with_cached_costs,
-)
 from geartrain.training.core.context import Context
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from geartrain.common import compute_accounting
 from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
@@ -12,7 +13,6 @@ from geartrain.simulator.compute.models import DEFAULT_COMPUTE, step_times
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
-from geartrain.training.core import compute_accounting
 from tests.tracing import trace_workload
 
 WORKLOAD = Workload(

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from geartrain.common.op_cost import host_optimizer_step_cost
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -20,7 +21,6 @@ from geartrain.training.core.backward import (
     step_optimizer_on_host,
     weighted_backward,
 )
-from geartrain.training.core.op_cost import host_optimizer_step_cost
 from tests.training.loops import CLUSTER, run
 
 IMAGES = torch.randn(4, 3, 2, 2, generator=torch.Generator().manual_seed(0))

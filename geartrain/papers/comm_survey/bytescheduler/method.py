@@ -11,6 +11,7 @@ import torch.distributed as dist
 from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.exchange.transfers import start_all_reduce
+from geartrain.common.compute_accounting import untimed
 from geartrain.papers.comm_survey.bytescheduler.cost import partition_numels, priority_schedule_cost
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
 from geartrain.simulator.costs.model import CostModel
@@ -20,7 +21,6 @@ from geartrain.simulator.graph.checkpointed_workload import checkpointed_workloa
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.optimizer_step import blocked_overlap_warnings
 from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Size

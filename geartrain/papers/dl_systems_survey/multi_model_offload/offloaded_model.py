@@ -16,7 +16,9 @@ import cloudpickle
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import add_simulated_op_time, is_on_simulated_device, untimed
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import host_device_copy_cost
 from geartrain.common.options import Option
 from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import ModelWithLoss
@@ -32,9 +34,7 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     with_shapes,
 )
 from geartrain.training.core.backward import weighted_backward
-from geartrain.training.core.compute_accounting import add_simulated_op_time, is_on_simulated_device, untimed
 from geartrain.training.core.context import Context
-from geartrain.training.core.op_cost import host_device_copy_cost
 from geartrain.training.layout import BlockPlan, ParallelLayout
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geartrain.common.compute_accounting import HOST_SYNC, add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
 from geartrain.papers.dl_systems_survey.multi_model_offload.offloaded_model import OffloadedModel, StepInProgress
 from geartrain.papers.dl_systems_survey.multi_model_offload.scheduler import LongestRemainingTimeScheduler, WorkItem
@@ -26,7 +27,6 @@ from geartrain.papers.dl_systems_survey.multi_model_trainer import (
 from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
 from geartrain.strategies.model_parallel.execution.deferred_init import reject_gradient_hooks
 from geartrain.training.core.backward import step_optimizer_on_host
-from geartrain.training.core.compute_accounting import HOST_SYNC, add_simulated_op_time, untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import REQUEST_LOG_NAME, CoordinationMessage
 from geartrain.training.core.optimizer_step import OptimizerStep

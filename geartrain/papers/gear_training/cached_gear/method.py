@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache, ItemsToEncode
@@ -30,7 +31,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.batch_split import shard_range
 from geartrain.training.checksum import tensor_checksum
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Requirements, Roles, Strategy

@@ -12,14 +12,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from geartrain.common.compute_accounting import add_simulated_op_time
+from geartrain.common.op_cost import OpCost
 from geartrain.papers.shared.optional_imports import import_from_extra
 from geartrain.papers.shared.sparse_linear.data import LabeledMatrix
 from geartrain.papers.shared.sparse_linear.model import LINEAR_LOSSES
 from geartrain.papers.shared.sparse_linear.task import FixedOrderRowBatches, SparseLinearProblem, SparseLinearTask
 from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, count_row_multiply_adds
 from geartrain.training.batch_split import shard_range
-from geartrain.training.core.compute_accounting import add_simulated_op_time
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.strategy_api import Batches, Context, StepResult, StrategyError, Task, Worker
 

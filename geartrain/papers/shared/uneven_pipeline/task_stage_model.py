@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.tensor_trees import tensors_in
 from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
@@ -24,7 +25,6 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     make_placeholder_tensor,
 )
 from geartrain.training.analysis.block_tracer import intercept_blocks
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.sync_batch_norm import SyncBatchNormMode, join_own_group

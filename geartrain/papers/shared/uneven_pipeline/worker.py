@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.comm.collectives.p2p import wait_all
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.seeding import derive_seed
 from geartrain.papers.shared.uneven_pipeline.executor import (
     LOSS_SUMS_SPEC,
@@ -26,7 +27,6 @@ from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.pipeline_state_dict import load_stage_state_dict, stage_state_dict
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.deferred_read import DeferredRead
 from geartrain.training.core.optimizer_step import OptimizerStep

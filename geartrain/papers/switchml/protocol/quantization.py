@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.common.errors import RunError
-from geartrain.training.core.op_cost import OpCost
+from geartrain.common.op_cost import OpCost
 
 PacketPayloadArray = NDArray[Any]
 """Tensor values of shape `(num_packets, values_per_packet)`, as float32, float64 or int32."""

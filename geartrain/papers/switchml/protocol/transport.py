@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import RunError
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.packets import (
@@ -35,7 +36,6 @@ from geartrain.papers.switchml.protocol.sliding_window import (
 )
 from geartrain.papers.switchml.protocol.switch import SwitchState
 from geartrain.simulator.capture.op_cost import dtype_key
-from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.context import Context
 
 STRAGGLER_TIMEOUT = 300.0

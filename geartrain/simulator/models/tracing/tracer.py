@@ -20,6 +20,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import TaskError, UntraceableTaskError
+from geartrain.common.op_cost import OpCost
 from geartrain.common.tensor_trees import storage_key, tensors_in
 from geartrain.common.usercode.stack_frames import as_user_error
 from geartrain.simulator.capture.kernel_fit import KernelCostFitter
@@ -44,7 +45,6 @@ from geartrain.training.analysis.allocations import AllocationTracker
 from geartrain.training.analysis.model_blocks import trace_blocks
 from geartrain.training.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
 from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism
-from geartrain.training.core.op_cost import OpCost
 from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task

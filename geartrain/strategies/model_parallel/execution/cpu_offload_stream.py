@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.training.core.compute_accounting import add_simulated_op_time, is_op_timing_active, untimed
+from geartrain.common.compute_accounting import add_simulated_op_time, is_op_timing_active, untimed
+from geartrain.common.op_cost import OpCost, host_device_copy_cost
 from geartrain.training.core.context import Context
-from geartrain.training.core.op_cost import OpCost, host_device_copy_cost
 
 
 class CpuOffloadStream:

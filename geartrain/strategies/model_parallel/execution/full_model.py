@@ -30,6 +30,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.common.torch_compat.introspection import holds_no_data
@@ -57,7 +58,6 @@ from geartrain.strategies.model_parallel.execution.remote_layers import (
     own_piece,
 )
 from geartrain.training.checksum import tensor_checksum
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.worker import Worker

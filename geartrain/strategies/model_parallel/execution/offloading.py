@@ -14,16 +14,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
+from geartrain.common.op_cost import disk_transfer_cost, host_device_copy_cost, host_memory_copy_cost
 from geartrain.common.output_files import reserve_file_space
 from geartrain.common.torch_compat.modules import hook_fsdp_unshard
 from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
 from geartrain.strategies.model_parallel.execution.shard_optimizer import ShardOptimizerStep
 from geartrain.training.core.backward import step_optimizer_on_host
-from geartrain.training.core.compute_accounting import add_simulated_op_time, untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.core.op_cost import disk_transfer_cost, host_device_copy_cost, host_memory_copy_cost
 from geartrain.training.core.shardability import is_optimizer_shardable
 from geartrain.training.task.optimizer_mode import has_eval_mode
 

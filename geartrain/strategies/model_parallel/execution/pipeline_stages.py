@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.cache import LRUCache
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.torch_compat.modules import split_input_and_weight_backward
@@ -32,7 +33,6 @@ from geartrain.training.analysis.block_tracer import (
     ForwardTrace,
     intercept_blocks,
 )
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.loss_group import loss_group

@@ -39,6 +39,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import start_all_reduce
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import (
@@ -66,7 +67,6 @@ from geartrain.strategies.model_parallel.layer_sharding.base import apply_splits
 from geartrain.training.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.buckets import is_gradient_unused
-from geartrain.training.core.compute_accounting import untimed
 from geartrain.training.core.context import Context
 from geartrain.training.core.deferred_read import DeferredRead
 from geartrain.training.core.hooks import NoOpHooks, TaskLoop

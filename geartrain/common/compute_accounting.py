@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from geartrain.training.core.op_cost import OpCost
+from geartrain.common.op_cost import OpCost
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
