@@ -1,0 +1,1 @@
+"""Elastic jobs: nodes that join, leave and fail, connected through a NATS server."""

@@ -1,0 +1,200 @@
+"""The invite, a one-line secret that admits a node to an elastic job, and the TLS connections that it opens."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+import re
+import ssl
+import tempfile
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import nats.errors
+from nats.aio.client import Client
+from pydantic import TypeAdapter
+
+from geartrain.common.errors import ConfigurationError
+
+INVITE_PREFIX = "geartrain1:"
+
+_MAX_INVITE_BYTES = 2**16
+_ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
+_JOB_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_HINT = "  use the file `invite` that `geartrain serve` wrote, or the whole line in it"
+
+# A short limit for the first packets keeps TCP's exponential backoff from delaying a reconnect after an outage.
+_CONNECT_SECONDS = 5
+_NEXT_SERVER_SECONDS = 0.5
+
+
+class InviteRejectedError(ConfigurationError):
+    """Raised when a server refuses an invite's credentials, or lacks the certificate that the invite pins."""
+
+
+@dataclass(frozen=True)
+class Invite:
+    """Everything that a node needs to reach a job. Its `repr` omits the credentials.
+
+    Attributes:
+        servers: `HOST:PORT` of the server, or of each server of a NATS cluster.
+        job: The namespace of the job's subjects and of its bucket. Jobs that share a cluster need different ones.
+        ca: The only certificate authority to trust, in PEM format.
+        token: The credential, if the server authenticates by token.
+        user: The user name, if the server authenticates by user and password.
+        password: That user's password.
+        server_name: The name in the servers' certificates, if it differs from their addresses.
+
+    Raises:
+        ConfigurationError: If an address or the namespace is invalid, or `ca` is empty.
+    """
+
+    servers: tuple[str, ...]
+    job: str
+    ca: str = field(repr=False)
+    token: str | None = field(default=None, repr=False)
+    user: str | None = field(default=None, repr=False)
+    password: str | None = field(default=None, repr=False)
+    server_name: str | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        if not self.servers:
+            raise ConfigurationError("an invite needs the address of at least one server")
+        for address in self.servers:
+            match = _ADDRESS.fullmatch(address)
+            if match is None or not 0 < int(match["port"]) < 2**16:
+                raise ConfigurationError(f"invalid server address {address!r}; expected HOST:PORT")
+        if not _JOB_NAME.fullmatch(self.job):
+            raise ConfigurationError(f"invalid job name {self.job!r}; expected 1 to 64 letters, digits, - or _")
+        if not self.ca:
+            raise ConfigurationError("an invite needs the certificate of the authority that signed the server's")
+
+    def encode(self) -> str:
+        """Return the invite as one line, which contains the credentials."""
+        return INVITE_PREFIX + base64.urlsafe_b64encode(json.dumps(asdict(self)).encode()).decode()
+
+    @classmethod
+    def parse(cls, line: str) -> Invite:
+        """Invert `encode`. Raises `ConfigurationError`, which never quotes the line."""
+        line = line.strip()
+        if line.startswith(INVITE_PREFIX):
+            with suppress(ValueError):  # pydantic's error quotes its input, so it must not be chained
+                return TypeAdapter(cls).validate_json(base64.urlsafe_b64decode(line.removeprefix(INVITE_PREFIX)))
+        raise ConfigurationError(f"the invite is incomplete or damaged\n{_HINT}")
+
+    @classmethod
+    def load(cls, source: str | os.PathLike[str]) -> Invite:
+        """Return the invite given as its line or as the path of its file. Raises `ConfigurationError`."""
+        text = os.fspath(source)
+        if INVITE_PREFIX in text:
+            return cls.parse(text)
+        try:
+            with Path(text).expanduser().open(encoding="utf-8", errors="replace") as file:
+                line = file.read(_MAX_INVITE_BYTES)
+        except OSError as error:
+            # A long "path" is probably an invite that has lost its beginning.
+            name = f"the invite {text}" if len(text) < 200 else "the invite"
+            raise ConfigurationError(f"cannot read {name}: {error.strerror}\n{_HINT}") from None
+        return cls.parse(line)
+
+    def write(self, path: str | os.PathLike[str]) -> None:
+        """Atomically write the invite to a file that only this user can read."""
+        with tempfile.NamedTemporaryFile("w", encoding="utf-8", dir=Path(path).parent, delete=False) as file:
+            file.write(self.encode() + "\n")
+        os.replace(file.name, path)
+
+
+class ServerConnection(Client):
+    """A NATS connection that can be closed while the network is down."""
+
+    async def abort(self) -> None:
+        """Close at once and discard unsent data. `close` would wait for the server to read it."""
+        transport: Any = self._transport
+        if transport:
+            transport._bare_io_writer.transport.abort()
+        self._transport = None
+        await self.close()
+
+
+async def connect(invite: Invite, *, name: str) -> ServerConnection:
+    """Connect to the first of the invite's servers that answers. The connection does not reconnect by itself.
+
+    Args:
+        name: Identifies the connection in the server's log.
+
+    Raises:
+        InviteRejectedError: If no server accepted the connection, and one had other credentials or certificates.
+        ConnectionError: If no server could be reached.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # unlike the default context, it trusts no public authority
+    try:
+        context.load_verify_locations(cadata=invite.ca)
+    except (ssl.SSLError, TypeError):
+        raise InviteRejectedError(f"the certificate in the invite is invalid\n{_HINT}") from None
+
+    untried = list(invite.servers)
+    attempts: set[asyncio.Task[ServerConnection]] = set()
+    errors: list[Exception] = []
+    try:
+        while untried or attempts:
+            if untried:  # attempts overlap, so that an unreachable server does not hold up the others
+                attempts.add(asyncio.create_task(_connect_to(untried.pop(0), invite, context, name)))
+            done, _ = await asyncio.wait(attempts, timeout=_NEXT_SERVER_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                attempts.remove(attempt)
+                try:
+                    return attempt.result()
+                except (InviteRejectedError, ConnectionError) as error:
+                    errors.append(error)
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+        for outcome in await asyncio.gather(*attempts, return_exceptions=True):
+            if isinstance(outcome, ServerConnection):
+                await outcome.abort()
+    for failure in errors:
+        if isinstance(failure, InviteRejectedError):
+            raise failure
+    raise ConnectionError("; ".join(map(str, errors)))
+
+
+async def _connect_to(address: str, invite: Invite, context: ssl.SSLContext, name: str) -> ServerConnection:
+    connection = ServerConnection()
+    connecting = True
+
+    async def on_error(error: Exception) -> None:
+        if connecting:
+            raise error  # nats-py would retry, and then report only that no server is available
+
+    try:
+        await connection.connect(
+            f"tls://{address}",
+            name=name,
+            tls=context,
+            tls_hostname=invite.server_name,
+            token=invite.token,
+            user=invite.user,
+            password=invite.password,
+            allow_reconnect=False,
+            connect_timeout=_CONNECT_SECONDS,
+            pending_size=0,  # publishing never waits; callers bound the bytes in flight
+            error_cb=on_error,
+        )
+        if not connection.is_connected:
+            raise ConnectionError("it closed the connection")
+        connecting = False
+    except (ssl.SSLCertVerificationError, nats.errors.SecureConnWantedError) as error:
+        raise InviteRejectedError(f"the server at {address} is not the one that the invite pins\n{_HINT}") from error
+    except (OSError, ValueError, nats.errors.Error) as error:
+        if "authorization violation" in str(error).lower():
+            raise InviteRejectedError(f"the server at {address} refused the invite's credentials\n{_HINT}") from None
+        raise ConnectionError(f"cannot reach the server at {address}: {str(error) or 'no answer'}") from error
+    finally:
+        if connecting:
+            connecting = False
+            await connection.abort()
+    return connection
