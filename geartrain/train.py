@@ -30,20 +30,21 @@ from geartrain.run.device import select_device
 from geartrain.run.epochs import steps_of_epochs
 from geartrain.run.execute import OUTPUT_NAMES, execute
 from geartrain.run.extensions import preflight_check
-from geartrain.run.host_disks import find_disks, share_best_checkpoint, share_newest_checkpoint
-from geartrain.run.initial_weights import with_weights_of_first_host
+from geartrain.run.initial_weights import with_weights_of_first_node
+from geartrain.run.node_disks import find_disks, share_best_checkpoint, share_newest_checkpoint
 from geartrain.run.options import RunOptions
-from geartrain.run.preflight import Preflight
 from geartrain.run.preparation import checkpoint_retention
 from geartrain.run.rank_agreement import agree_on_runs
 from geartrain.run.resume import CHECKPOINT_DIR, with_resume_point
 from geartrain.run.run import BaseRun, RunT, unchecked_copy
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.training.callbacks import EarlyStopping
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
 from geartrain.training.compilation import check_can_compile
+from geartrain.training.core.strategy import Strategy
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.rounds import short_round_warnings
 from geartrain.training.task.definition import Task
@@ -77,11 +78,11 @@ def train(config: TrainConfig) -> RunResult:
     with join_launch(config.timeout, config.engine) as launch:
         options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))
         run, backend_type = _create_run(config)
-        with open_training(run, options, config) as (run, options, preflight):
+        with open_training(run, options, config) as (run, options, startup):
             num_idle = launch.size - run.workers - len(run.strategy.roles(run.workers).services)
             if num_idle > 0:
-                preflight = preflight.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")
-            return execute(run, options, preflight, backend_type)
+                startup = startup.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")
+            return execute(run, options, startup, backend_type)
 
 
 def _create_run(config: TrainConfig) -> tuple[BaseRun, type[Backend]]:
@@ -113,17 +114,17 @@ def default_num_workers(engine: str, device: str | None = None, strategy: Strate
 
 
 @contextmanager
-def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterator[tuple[RunT, RunOptions, Preflight]]:
+def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterator[tuple[RunT, RunOptions, Startup]]:
     """Check a training and lock its folder. Yield the arguments of `execute`, completed from the last checkpoint."""
     launch = current_launch(run.engine)
     given_task = run.training_task()
     if given_task.is_timing_only:
         raise ConfigurationError(f"{given_task.name} is a workload, which has no weights or data; give a task")
-    run = unchecked_copy(run, task=with_weights_of_first_host(launch, given_task, options.seed))
+    run = unchecked_copy(run, task=with_weights_of_first_node(launch, given_task, options.seed))
     (run,) = agree_on_runs([run], options)
     task = run.training_task()
     options.check(run)
-    preflight = Preflight()
+    startup = Startup()
     if run.engine == "real":
         device = select_device(options.device, run.workers)  # fails before the folder is touched
         if options.compile:
@@ -144,23 +145,23 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             # Not among the results: a run that failed before its first checkpoint can simply be started again.
             check_not_user_files(options.out, [CONFIG_FILE])
         if options.resume:
-            preflight = _resume_or_start(launch, disks, options)
-        if preflight.start and config.batch is None:
-            run = replace(run, batch=preflight.start.run.get("batch", run.batch))
-        if preflight.start and options.lr_scale is None:
+            startup = _resume_or_start(launch, disks, options)
+        if startup.checkpoint and config.batch is None:
+            run = replace(run, batch=startup.checkpoint.run.get("batch", run.batch))
+        if startup.checkpoint and options.lr_scale is None:
             options = _with_saved_lr_scale(launch, disks, options)
             if options.lr_scale is not None:
                 config = replace(config, lr_scale=options.lr_scale)
-                preflight = preflight.with_notes(f"as before, the learning rates are scaled by {options.lr_scale:g}")
-        if preflight.start and options.keep_best is None:
+                startup = startup.with_notes(f"as before, the learning rates are scaled by {options.lr_scale:g}")
+        if startup.checkpoint and options.keep_best is None:
             options = _with_saved_keep_best(launch, disks, options)
             if options.keep_best is not None:
                 config = replace(config, keep_best=options.keep_best, evaluate_every=options.evaluate_every)
-                preflight = preflight.with_notes(
+                startup = startup.with_notes(
                     f"as before, the model with the best {options.keep_best} is kept, "
                     f"evaluating every {options.evaluate_every} step(s)"
                 )
-        if preflight.start and options.out is not None and options.keep_best is not None and disks.are_separate:
+        if startup.checkpoint and options.out is not None and options.keep_best is not None and disks.are_separate:
             share_best_checkpoint(launch, disks, options.out, checkpoint_retention(run, options))
         with report_user_errors():
             warnings = validate_task(
@@ -179,25 +180,32 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             if options.epochs is not None:
                 steps, epoch_notes = steps_of_epochs(options, run)
                 options = replace(options, steps=steps)
-                preflight = preflight.with_notes(*epoch_notes)
+                startup = startup.with_notes(*epoch_notes)
             warnings = (*warnings, *task.warnings_for_steps(options.steps))
             warnings = (*warnings, *short_round_warnings(run.strategy, options.steps))
-        preflight = replace(preflight, warnings=warnings, config_file=format_config(config, run))
-        if not is_builtin(task):
-            tried = launch.on_rank_zero(lambda: _with_trial_findings(given_task, run, options, preflight))
-            preflight = replace(tried, start=preflight.start)  # each host has its own checkpoint
-        yield run, options, replace(preflight, disks=disks).with_notes(*strategy_notes)
+        startup = replace(startup, warnings=warnings, config_file=format_config(config, run))
+        if _needs_preflight_check(task, run.strategy):
+            checked = launch.on_rank_zero(lambda: _with_preflight_findings(given_task, run, options, startup))
+            startup = replace(checked, checkpoint=startup.checkpoint)  # each node has its own checkpoint
+        yield run, options, replace(startup, disks=disks).with_notes(*strategy_notes)
 
 
-def _with_trial_findings(task: Task, run: BaseRun, options: RunOptions, preflight: Preflight) -> Preflight:
+def _needs_preflight_check(task: Task, strategy: Strategy) -> bool:
+    """Return whether the strategy splits the user's model or optimizer, which their code may not expect."""
+    if is_builtin(task):
+        return False
+    return strategy.splits_model or strategy.optimizer_split_granularity is not None
+
+
+def _with_preflight_findings(task: Task, run: BaseRun, options: RunOptions, startup: Startup) -> Startup:
     """Run the preflight check on `task` as the user gave it, before any stream was declared a shard."""
-    findings = preflight_check(unchecked_copy(run, task=task), options, is_resumed=preflight.start is not None)
+    findings = preflight_check(unchecked_copy(run, task=task), options, is_resumed=startup.checkpoint is not None)
     for finding in findings:
         if finding.is_warning:
-            preflight = replace(preflight, warnings=(*preflight.warnings, finding.message))
+            startup = replace(startup, warnings=(*startup.warnings, finding.message))
         else:
-            preflight = preflight.with_notes(finding.message)
-    return preflight
+            startup = startup.with_notes(finding.message)
+    return startup
 
 
 def _with_saved_lr_scale(launch: LaunchedJob, disks: Disks, options: RunOptions) -> RunOptions:
@@ -223,7 +231,7 @@ def _with_saved_keep_best(launch: LaunchedJob, disks: Disks, options: RunOptions
     return replace(options, keep_best=saved["keep_best"], evaluate_every=evaluate_every)
 
 
-def _resume_or_start(launch: LaunchedJob, disks: Disks, options: RunOptions) -> Preflight:
+def _resume_or_start(launch: LaunchedJob, disks: Disks, options: RunOptions) -> Startup:
     """Find the checkpoint to resume from, if there is one.
 
     Raises:
@@ -232,25 +240,25 @@ def _resume_or_start(launch: LaunchedJob, disks: Disks, options: RunOptions) -> 
     folder = options.out
     assert folder is not None, "resuming needs a folder"
     if disks.are_separate:
-        own = with_resume_point(Preflight(), folder) if disks.is_leader(launch.rank) else Preflight()
-        preflight = share_newest_checkpoint(launch, disks, folder, own)
+        own = with_resume_point(Startup(), folder) if disks.is_leader(launch.rank) else Startup()
+        startup = share_newest_checkpoint(launch, disks, folder, own)
     else:
-        preflight = launch.on_rank_zero(lambda: with_resume_point(Preflight(), folder))
-    if preflight.start:
-        return preflight
+        startup = launch.on_rank_zero(lambda: with_resume_point(Startup(), folder))
+    if startup.checkpoint:
+        return startup
     with launch.together():
         if disks.is_leader(launch.rank):
-            _check_nothing_is_lost(folder, preflight)
+            _check_nothing_is_lost(folder, startup)
     start = "starting at step 1"
     if options.lighthouse is not None:
-        start = "starting where the other hosts are, or at step 1 if they have not begun"
-    return Preflight(notes=(f"{str(folder)!r} has no checkpoint to resume; {start}",))
+        start = "starting where the other nodes are, or at step 1 if they have not begun"
+    return Startup(notes=(f"{str(folder)!r} has no checkpoint to resume; {start}",))
 
 
-def _check_nothing_is_lost(folder: Path, preflight: Preflight) -> None:
+def _check_nothing_is_lost(folder: Path, startup: Startup) -> None:
     has_results = any((folder / name).exists() for name in (MODEL_DIR, WEIGHTS_DIR, RUN_FILE))
     if has_results or list_checkpoints(folder / CHECKPOINT_DIR):
-        reason = preflight.notes[0] if preflight.notes else f"{str(folder)!r} has results, but no checkpoint"
+        reason = startup.notes[0] if startup.notes else f"{str(folder)!r} has results, but no checkpoint"
         raise ConfigurationError(
             "cannot resume: {}\n  start again with {}, or in another folder", reason, Option("overwrite", True)
         )

@@ -73,11 +73,11 @@ def left_as_found() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def no_trial(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Leave out the trial before `gt.train`, which takes longer than most tests. Other processes keep it."""
+def no_preflight_check(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Leave out the preflight check of `gt.train`, which takes longer than most tests. Other processes keep it."""
     with pytest.MonkeyPatch.context() as patches:
-        if not request.node.get_closest_marker("trial"):
-            patches.setattr("geartrain.tuning.conformance.trial.TaskTrial.findings", lambda self: [])
+        if not request.node.get_closest_marker("preflight"):
+            patches.setattr("geartrain.tuning.conformance.preflight.PreflightCheck.findings", lambda self: [])
         yield
 
 

@@ -1,4 +1,4 @@
-"""The core stands alone: it names none of the parts, and it works without them."""
+"""The training library names no folder above it and works without them. So do the commands without the parts."""
 
 import ast
 import json
@@ -11,13 +11,15 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import torch
 
 import geartrain
+from tests import library_program
 
 PACKAGE = Path(geartrain.__file__).parent
-PARTS = ("papers", "planning", "user_scripts")
+PARTS = ("papers", "planning")
+UPPER_HALF = (*PARTS, "cli", "tuning", "reports", "simulator")
 TEXT_SUFFIXES = (".py", ".toml", ".json", ".jinja", ".js", ".css")
-DESCRIBES_THE_PARTS = PACKAGE / "common/parts.py"
 
 
 @cache
@@ -48,55 +50,66 @@ def references_to(parts, path):
     "source",
     [
         "if TYPE_CHECKING:\n    from geartrain.planning.result import PlanResult",
-        "import_module('geartrain.user_scripts.simulate')",
+        "import_module('geartrain.simulator.engine')",
         "render_template('planning/plan')",
         "gt.reproduce('dear')",
-        "from geartrain import simulate",
+        "from geartrain import compare",
         "from geartrain import papers",
     ],
 )
 def test_each_kind_of_reference_is_found(source, tmp_path):
     (tmp_path / "module.py").write_text(source)
-    assert references_to(PARTS, tmp_path / "module.py")
+    assert references_to(UPPER_HALF, tmp_path / "module.py")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
-    ("owner", "forbidden"),
+    "forbidden",
     [
-        ("core", PARTS),
-        ("papers", ("user_scripts",)),
-        ("planning", ("papers", "user_scripts")),
-        ("user_scripts", ("papers", "planning")),
+        pytest.param(UPPER_HALF, id="library"),
+        pytest.param(PARTS, id="core", marks=pytest.mark.extended),
+        pytest.param(("papers",), id="all but papers", marks=pytest.mark.extended),
     ],
 )
-def test_no_file_refers_to_a_part_that_it_may_not_import(owner, forbidden):
+def test_no_file_names_a_folder_above_it(forbidden):
     found = {}
     for path in PACKAGE.rglob("*"):
-        folder = path.relative_to(PACKAGE).parts[0]
-        is_owned = folder not in PARTS if owner == "core" else folder == owner
-        if is_owned and path.suffix in TEXT_SUFFIXES and path != DESCRIBES_THE_PARTS:
+        top = path.relative_to(PACKAGE).parts[0]
+        if top == "__main__.py":  # it belongs to the command line
+            top = "cli"
+        if top not in forbidden and path.suffix in TEXT_SUFFIXES:
             found[path] = references_to(forbidden, path)
-    assert found
+    assert PACKAGE / "train.py" in found
     assert {path: names for path, names in found.items() if names} == {}
 
 
-@pytest.fixture(scope="module")
-def run_core(tmp_path_factory):
-    """Return a function that runs Python on a copy of the package without its parts, and returns the output."""
-    root = tmp_path_factory.mktemp("core")
-    shutil.copytree(PACKAGE, root / "geartrain")
-    for part in PARTS:
-        shutil.rmtree(root / "geartrain" / part)
+def python_without(folders, root):
+    """Copy the package without `folders` to `root`. Return a function that runs Python there and returns its output."""
+
+    def ignore(folder, names):
+        return folders if Path(folder) == PACKAGE else ()
+
+    shutil.copytree(PACKAGE, root / "geartrain", ignore=ignore)
 
     def run(*args):
-        environment = {**os.environ, "PYTHONPATH": str(root)}
+        environment = {**os.environ, "PYTHONPATH": str(root), "CUDA_VISIBLE_DEVICES": ""}
         done = subprocess.run([sys.executable, *args], cwd=root, env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    assert run("-c", "import geartrain; print(geartrain.__file__)").startswith(str(root))
+    # An editable installation must not supply what the copy lacks.
+    probe = f"from importlib.util import find_spec; print(find_spec('geartrain.{folders[0]}'))"
+    assert run("-c", probe).strip() == "None"
     return run
+
+
+@pytest.fixture(scope="module")
+def run_core(tmp_path_factory):
+    return python_without(PARTS, tmp_path_factory.mktemp("core"))
+
+
+@pytest.fixture(scope="module")
+def run_library(tmp_path_factory):
+    return python_without((*UPPER_HALF, "__main__.py"), tmp_path_factory.mktemp("library"))
 
 
 IMPORT_ALL = """
@@ -165,3 +178,66 @@ print(json.dumps([len(trained.quality.losses), "fsdp" in page, bool(checked), gt
 @pytest.mark.timeout(600)
 def test_functions_work_without_the_parts(run_core):
     assert json.loads(run_core("-c", USE_FROM_PYTHON).splitlines()[-1]) == [2, True, True, 1]
+
+
+@pytest.mark.extended
+@pytest.mark.multi
+@pytest.mark.timeout(600)
+def test_every_module_of_the_library_imports(run_library):
+    assert {"geartrain.train", "geartrain.attach"} <= set(run_library("-c", IMPORT_ALL).split())
+
+
+def assert_trained_and_resumed(folder):
+    """Check the weights that `library_program` has saved for each strategy."""
+    plain = library_program.plain_loop_weights()
+    for name in library_program.STRATEGIES:
+        whole = torch.load(folder / f"{name}-whole.pt")
+        resumed = torch.load(folder / f"{name}-resumed.pt")
+        torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+        if name == "diloco":
+            initial = library_program.build_model().state_dict()
+            assert library_program.loss_with(whole) < library_program.loss_with(initial)
+            assert not torch.allclose(whole["0.weight"], plain["0.weight"])
+        else:
+            torch.testing.assert_close(whole, plain)
+
+
+@pytest.mark.multi
+@pytest.mark.timeout(600)
+def test_the_library_alone_trains_saves_and_resumes(run_library, tmp_path):
+    output = run_library(library_program.__file__, "train", tmp_path)
+    assert_trained_and_resumed(tmp_path)
+    for strategy in library_program.STRATEGIES.values():
+        assert strategy in output  # from printing the result
+
+
+@pytest.mark.multi
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("function", "processes"),
+    [
+        ("attach", 2),
+        # `attach` runs between replicas, so it takes four processes for a replica to have two shards.
+        pytest.param("attach", 4, marks=pytest.mark.extended),
+        pytest.param("train", 2, marks=pytest.mark.extended),
+    ],
+)
+def test_the_library_alone_works_under_torchrun(run_library, function, processes, tmp_path):
+    torchrun = f"-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node {processes}".split()
+    run_library(*torchrun, library_program.__file__, function, tmp_path)
+    assert_trained_and_resumed(tmp_path)
+
+
+ASK_FOR_THE_UPPER_HALF = """
+import geartrain as gt
+import pytest
+
+for name, value in [("engine", "simulated"), ("engine", "emulated"), ("cluster", "ethernet-1g"), ("strategy", "auto")]:
+    with pytest.raises(gt.ConfigurationError, match=f"{value}.*simulator"):
+        gt.train("digits", workers=2, steps=1, **{name: value})
+"""
+
+
+@pytest.mark.multi
+def test_the_library_alone_names_what_it_lacks(run_library):
+    run_library("-c", ASK_FOR_THE_UPPER_HALF)

@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from geartrain.simulator.simulated.host_gpus import can_use_torch_after_fork
-from geartrain.tuning.conformance import trial
+from geartrain.tuning.conformance import preflight
 
 
 def _cpu_seconds() -> float:
@@ -31,9 +31,9 @@ def _train_and_print_cost(child: str) -> None:
         loss=lambda model, batch: nn.functional.cross_entropy(model(batch[0]), batch[1]),
         optimizer=lambda model: torch.optim.AdamW(model.parameters(), lr=0.01),
     )
-    findings = trial.TaskTrial.findings
+    findings = preflight.PreflightCheck.findings
 
-    def timed_findings(self: trial.TaskTrial) -> None:
+    def timed_findings(self: preflight.PreflightCheck) -> None:
         start = _cpu_seconds()
         assert not findings(self), "both checks must run, and pass"
         print(start, _cpu_seconds() - start)
@@ -41,8 +41,8 @@ def _train_and_print_cost(child: str) -> None:
 
     with (
         tempfile.TemporaryDirectory() as folder,
-        patch.object(trial.TaskTrial, "findings", timed_findings),
-        patch.object(trial, "can_use_torch_after_fork", lambda: child == "fork"),
+        patch.object(preflight.PreflightCheck, "findings", timed_findings),
+        patch.object(preflight, "can_use_torch_after_fork", lambda: child == "fork"),
     ):
         gt.train(task, strategy="fsdp", workers=2, device="cpu", steps=100, out=folder)
 

@@ -1,10 +1,11 @@
-"""Finds what the removable parts of geartrain add to its core.
+"""Finds what the removable parts of geartrain add to the training library.
 
-The core imports none of `papers/`, `planning/` and `user_scripts/`. Instead, such a part, and each folder inside it,
-may have an `entry_points.toml`. It holds the tables that another package would put under `project.entry-points`:
+The library imports none of the folders above it, such as the simulator or the papers. Instead, such a part, and each
+folder inside it, may have an `entry_points.toml`. It holds the tables that another package would put under
+`project.entry-points`:
 
     ["geartrain.strategies"]
-    daso = "geartrain.papers.daso.method:DASO"
+    star = "package.module:Star"
 
 Files are used instead of our own package metadata, so that adding or removing a folder needs no new installation.
 """

@@ -124,7 +124,7 @@ class TrainingOptions:
     )
     background_checkpoints: bool = _option(
         True,
-        "Train on while a checkpoint is written.",
+        "Continue training while a checkpoint is written.",
         details="It takes a copy of each worker's state in host memory.",
     )
     resume: bool = _option(False, "Continue from the last valid checkpoint in `out`, or start if `out` is unused.")
@@ -143,8 +143,8 @@ class TrainingOptions:
     )
     lighthouse: str | None = _option(
         None,
-        "Join, as one host, the job of this torchft lighthouse. Its hosts may die, leave and join.",
-        details="`workers`, `batch` and `out` are then those of this host.",
+        "Join, as one node, the job of this torchft lighthouse. Its nodes may fail, leave and join.",
+        details="`workers`, `batch` and `out` are then those of this node.",
         metavar="HOST:PORT",
     )
 

@@ -32,11 +32,11 @@ from geartrain.run.measurements import (
     with_untraced_steps,
 )
 from geartrain.run.options import RunOptions
-from geartrain.run.preflight import Preflight
 from geartrain.run.preparation import PreparedRun, describe_run, prepare_training
 from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.run.run import BaseRun
+from geartrain.run.startup import Startup
 from geartrain.run.trained_model import SavedModel
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch
 from geartrain.training.checkpoint.disks import Disks
@@ -83,7 +83,7 @@ OUTPUT_NAMES = (*_HISTORY_NAMES, MODEL_DIR, WEIGHTS_DIR)
 """What a run without a target writes into its folder."""
 
 
-def execute(run: BaseRun, options: RunOptions, preflight: Preflight, backend_type: type[Backend]) -> RunResult:
+def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: type[Backend]) -> RunResult:
     """Train `run`, save its files in `options.out`, and return its result with the model.
 
     Under a launcher, all processes call this. The first one evaluates the logs and writes the result.
@@ -97,11 +97,11 @@ def execute(run: BaseRun, options: RunOptions, preflight: Preflight, backend_typ
         backend = stack.enter_context(backend_type.open(run, options))
         folder = options.out
         if folder is None and options.keep_model:
-            folder = _temporary_folder(launch, preflight.disks, stack)
+            folder = _temporary_folder(launch, startup.disks, stack)
         setup = describe_run(run, options, backend, "train")
         callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
         with launch.together(), report_user_errors():
-            result, logs = _train(run, options, preflight, setup, backend, folder, callbacks)
+            result, logs = _train(run, options, startup, setup, backend, folder, callbacks)
         result = result.replace(notes=(*result.notes, *backend.notes()))
         saved = launch.on_rank_zero(lambda: callbacks.finish(save_result(result, options, logs)))
         with launch.together():  # all must have read a temporary folder before it is deleted
@@ -143,19 +143,19 @@ def shared_temporary_folder(launch: LaunchedJob, stack: ExitStack, parent: Path 
 def _train(
     run: BaseRun,
     options: RunOptions,
-    preflight: Preflight,
+    startup: Startup,
     setup: RunSetup,
     backend: Backend,
     folder: Path | None,
     callbacks: RunCallbacks,
 ) -> tuple[RunResult, dict[str, bytes]]:
     """Return the run's result and the contents of its log files. `folder` receives the weights, if they are kept."""
-    prepared = prepare_training(run, options, preflight, backend)
+    prepared = prepare_training(run, options, startup, backend)
     trainer = replace(prepared.trainer, max_trace_entries=MAX_TRACE_ENTRIES)
     if not prepared.choice:
         trainer = replace(trainer, hint_after=_HINT_AFTER_SECONDS)
-    result = initial_result(setup, run, options, preflight, prepared)
-    with start_run(run, trainer, result, options, preflight, callbacks) as trainer:
+    result = initial_result(setup, run, options, startup, prepared)
+    with start_run(run, trainer, result, options, startup, callbacks) as trainer:
         try:
             record = run_ranks(run, trainer, backend, options, folder if options.keep_model else None)
         except RunError as error:
@@ -164,7 +164,7 @@ def _train(
             raise
     rank = current_launch(run.engine).rank
     if rank != 0:
-        if preflight.disks.is_leader(rank) and options.keep_model and options.out is not None:
+        if startup.disks.is_leader(rank) and options.keep_model and options.out is not None:
             convert_weights(trainer, options.out / WEIGHTS_DIR, options.out / MODEL_DIR)
         return result, {}
 
@@ -187,7 +187,7 @@ def start_run(
     trainer: Trainer,
     result: RunResult,
     options: RunOptions,
-    preflight: Preflight,
+    startup: Startup,
     callbacks: RunCallbacks,
 ) -> Iterator[Trainer]:
     """Begin the run's output, and yield `trainer` with its callbacks and progress display.
@@ -196,8 +196,8 @@ def start_run(
     """
     launch = current_launch(run.engine)
     check_same(launch, {"strategy with its automatic options": str(trainer.strategy), "speeds": trainer.worker_speeds})
-    if preflight.disks.is_leader(launch.rank):
-        begin_output(options, preflight)  # only now, so that an invalid request changes nothing
+    if startup.disks.is_leader(launch.rank):
+        begin_output(options, startup)  # only now, so that an invalid request changes nothing
     with (
         open_progress_display(options.progress if launch.rank == 0 else False, result.notes) as display,
         callbacks.attach(trainer, result, display) as observed,
@@ -247,27 +247,31 @@ def evaluate_record(
 
 
 def initial_result(
-    setup: RunSetup, run: BaseRun, options: RunOptions, preflight: Preflight, prepared: PreparedRun
+    setup: RunSetup, run: BaseRun, options: RunOptions, startup: Startup, prepared: PreparedRun
 ) -> RunResult:
     """Return the result as it stands before the first step, with the history up to the checkpoint of a resumed run."""
-    result = RunResult(setup=setup, notes=(*preflight.notes, *prepared.notes), versions=software_versions())
+    result = RunResult(setup=setup, notes=(*startup.notes, *prepared.notes), versions=software_versions())
     if prepared.choice:
         strategy = prepared.trainer.strategy
         result = result.replace(chosen=str(strategy), choice=prepared.choice)
         result = result.with_setup(effect=strategy.effect, steps_per_period=strategy.steps_per_period)
-    result = result.with_warnings(preflight.warnings)
-    if preflight.start is None or options.out is None or not preflight.disks.is_leader(current_launch(run.engine).rank):
+    result = result.with_warnings(startup.warnings)
+    if (
+        startup.checkpoint is None
+        or options.out is None
+        or not startup.disks.is_leader(current_launch(run.engine).rank)
+    ):
         return result
-    history, history_notes = recover_history(options.out, preflight.start)
+    history, history_notes = recover_history(options.out, startup.checkpoint)
     result = result.replace(
-        steps=preflight.start.step, resumed_from=preflight.start.step, notes=(*result.notes, *history_notes)
+        steps=startup.checkpoint.step, resumed_from=startup.checkpoint.step, notes=(*result.notes, *history_notes)
     )
     return result.with_quality(
         losses=history.losses, evaluations=history.evaluations, strategy_metrics=history.strategy_metrics
     )
 
 
-def begin_output(options: RunOptions, preflight: Preflight) -> None:
+def begin_output(options: RunOptions, startup: Startup) -> None:
     """Save the run's config file, and with `overwrite` delete the earlier checkpoints and result.
 
     An earlier model stays until the new one is complete.
@@ -276,8 +280,8 @@ def begin_output(options: RunOptions, preflight: Preflight) -> None:
         return
     if options.overwrite:
         remove_outputs(options.out, [*_HISTORY_NAMES, TENSORBOARD_DIR])
-    if preflight.config_file is not None:
-        write_files_atomically({options.out / CONFIG_FILE: preflight.config_file.encode(errors="replace")})
+    if startup.config_file is not None:
+        write_files_atomically({options.out / CONFIG_FILE: startup.config_file.encode(errors="replace")})
 
 
 def run_ranks(

@@ -39,10 +39,10 @@ class _ModelBuilder:
         return model
 
 
-def with_weights_of_first_host(launch: LaunchedJob, task: Task, seed: int) -> Task:
+def with_weights_of_first_node(launch: LaunchedJob, task: Task, seed: int) -> Task:
     """Return a task that builds the same trainable parameters and buffers in all processes. All must call this.
 
-    Frozen parameters stay as they are: checkpoints leave them out, so a host with another base model is an error. So
+    Frozen parameters stay as they are: checkpoints leave them out, so a node with another base model is an error. So
     does a model that is too large to build in every process, whose workers compare their weights themselves.
     """
     if launch.size == 1:

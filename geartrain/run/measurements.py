@@ -96,7 +96,7 @@ def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
 
 
 def idle_steps(logs: Sequence[RankLog]) -> set[int]:
-    """Return the steps, counted from 1, that all workers sat out, as when a round's clients have made their epochs."""
+    """Return the steps, counted from 1, that all workers skipped, as when a round's clients have made their epochs."""
     entries = _worker_steps(logs)
     skipped = {entry.step + 1 for entry in entries if entry.values.get("samples") == 0}
     trained = {entry.step + 1 for entry in entries if entry.values.get("samples") != 0}

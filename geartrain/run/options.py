@@ -35,7 +35,7 @@ class RunOptions(TrainingOptions):
         keep_model: Collect the model at the end, and save it if there is a folder.
         seed_varies: Whether a comparison repeats the run with other seeds.
         batch_varies, given_steps, schedule_steps: See `RunSetup`.
-        is_one_worker: Whether a comparison has added the run to see if distributing pays; see `ONE_WORKER`.
+        is_one_worker: Whether a comparison has added the run to see if more workers are faster; see `ONE_WORKER`.
         charge_evaluation, target_loss, target_metric: See `geartrain.compare`.
     """
 
@@ -211,15 +211,15 @@ class RunOptions(TrainingOptions):
             raise ConfigurationError("{} applies only to {}", Option("lighthouse"), Option("engine", "real"))
         if self.epochs is not None:
             raise ConfigurationError(
-                "with {}, the length of an epoch depends on how many hosts there are; give {} instead of {}",
+                "with {}, the length of an epoch depends on how many nodes there are; give {} instead of {}",
                 Option("lighthouse"),
                 Option("steps"),
                 Option("epochs"),
             )
         if run.splits_by_speed:
             raise ConfigurationError(
-                "with {}, each host has its own batch, so {} has none to split between them\n"
-                "  give {}, and a slow host less {}; or end each period by time, as in\n"
+                "with {}, each node has its own batch, so {} has none to split between them\n"
+                "  give {}, and a slow node less {}; or end each period by time, as in\n"
                 "  local_sgd:period=50,period_seconds=10",
                 Option("lighthouse"),
                 Option("batch_split", "speed"),

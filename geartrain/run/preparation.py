@@ -11,9 +11,9 @@ from geartrain.common.options import Option
 from geartrain.run.arguments import format_task
 from geartrain.run.backend import Backend
 from geartrain.run.options import RunOptions
-from geartrain.run.preflight import Preflight
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.run.run import BaseRun
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.strategies.model_parallel.pipeline import Pipeline
@@ -48,10 +48,10 @@ class PreparedRun:
     choice: dict[str, str]
 
 
-def prepare_training(run: BaseRun, options: RunOptions, preflight: Preflight, backend: Backend) -> PreparedRun:
+def prepare_training(run: BaseRun, options: RunOptions, startup: Startup, backend: Backend) -> PreparedRun:
     """`prepare` a run whose model is wanted."""
-    checkpoints = checkpoint_config(run, options, preflight)
-    prepared = prepare(run, options, preflight, backend, checkpoints)
+    checkpoints = checkpoint_config(run, options, startup)
+    prepared = prepare(run, options, startup, backend, checkpoints)
     # The training losses of diverging replicas say little about the model that merges them.
     replicas_diverge = prepared.trainer.strategy.effect in ("local", "gossip")
     return replace(prepared, trainer=replace(prepared.trainer, evaluate_training_set=replicas_diverge))
@@ -60,7 +60,7 @@ def prepare_training(run: BaseRun, options: RunOptions, preflight: Preflight, ba
 def prepare(
     run: BaseRun,
     options: RunOptions,
-    preflight: Preflight,
+    startup: Startup,
     backend: Backend,
     checkpoints: CheckpointConfig | None,
 ) -> PreparedRun:
@@ -70,18 +70,18 @@ def prepare(
         checkpoints: Where and when to save checkpoints, or None to save none.
     """
     check_batch_size(run.strategy, run.workers, run.batch)
-    if preflight.start and preflight.start.step > options.steps:
+    if startup.checkpoint and startup.checkpoint.step > options.steps:
         raise ConfigurationError(
             "{} is before the last checkpoint, which is of step {}; give the total number of steps",
             Option("steps", options.steps) if options.epochs is None else Option("epochs", options.epochs),
-            preflight.start.step,
+            startup.checkpoint.step,
         )
     task = run.training_task()
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    quorum = _quorum_config(options, preflight)
-    resolution = backend.resolve(task, preflight.start, quorum)
+    quorum = _quorum_config(options, startup)
+    resolution = backend.resolve(task, startup.checkpoint, quorum)
     strategy = resolution.strategy
     if checkpoints is not None and resolution.saves_speeds:
         checkpoints = replace(checkpoints, worker_speeds=resolution.speeds)
@@ -107,23 +107,23 @@ def prepare(
         evaluate=options.evaluate,
         compile=options.compile,
         checkpoints=checkpoints,
-        disks=preflight.disks,
+        disks=startup.disks,
         targets=options.targets,
         plateau_mode=mode,
         worker_speeds=resolution.speeds,
         measures_speeds=resolution.measures_speeds,
-        num_clients=0 if preflight.start is None else _saved_clients(preflight.start, task),
+        num_clients=0 if startup.checkpoint is None else _saved_clients(startup.checkpoint, task),
         quorum=quorum,
     )
     trainer.check(run.workers, options.seed)
     if trainer.checkpoints is not None:
         # It builds whole models, for which a machine may have no room in each of its processes.
-        rebuilt = current_launch(run.engine).on_rank_zero(lambda: _rebuilt_parameters(task, options, preflight))
+        rebuilt = current_launch(run.engine).on_rank_zero(lambda: _rebuilt_parameters(task, options, startup))
         trainer = replace(trainer, checkpoints=replace(trainer.checkpoints, rebuilt=rebuilt))
 
     notes = list(task.notes)
     if options.lighthouse is not None:
-        notes.append(f"the workers, batch, losses and times are those of this host in the job of {options.lighthouse}")
+        notes.append(f"workers, batch size, loss and timing cover this node only (lighthouse {options.lighthouse})")
     notes += resolution.notes
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
         notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
@@ -138,14 +138,14 @@ def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
     return int(read_state(start.state_folder(0))["batches"].get("clients", 0))
 
 
-def _quorum_config(options: RunOptions, preflight: Preflight) -> QuorumConfig | None:
-    """Return how to join the lighthouse, if there is one. A host draws its data order once, and keeps it on resume."""
+def _quorum_config(options: RunOptions, startup: Startup) -> QuorumConfig | None:
+    """Return how to join the lighthouse, if there is one. A node draws its data order once, and keeps it on resume."""
     if options.lighthouse is None:
         return None
-    if preflight.start is None:
+    if startup.checkpoint is None:
         seed = current_launch().on_rank_zero(lambda: secrets.randbits(31))
     else:
-        seed = preflight.start.run["data order"]
+        seed = startup.checkpoint.run["data order"]
     return QuorumConfig(lighthouse=options.lighthouse, timeout=parse_timeout(options.timeout), seed=seed)
 
 
@@ -156,7 +156,7 @@ def _checkpoint_label(run: BaseRun) -> str:
     return format_task(run.task, hyperparameters=False)
 
 
-def checkpoint_config(run: BaseRun, options: RunOptions, preflight: Preflight) -> CheckpointConfig | None:
+def checkpoint_config(run: BaseRun, options: RunOptions, startup: Startup) -> CheckpointConfig | None:
     """Return the checkpoints that `options` ask for, and one of the last step. None if the run has no folder."""
     if options.out is None:
         return None
@@ -167,8 +167,8 @@ def checkpoint_config(run: BaseRun, options: RunOptions, preflight: Preflight) -
         on_preemption=bool(options.checkpoint_every),
         on_request=any(callback.steers for callback in options.callbacks),
         last_step=options.steps,
-        resume=preflight.start.path if preflight.start else None,
-        resumes_own_state=preflight.resumes_own_state,
+        resume=startup.checkpoint.path if startup.checkpoint else None,
+        resumes_own_state=startup.resumes_own_state,
         retention=checkpoint_retention(run, options),
         background=options.background_checkpoints,
     )
@@ -183,15 +183,15 @@ def checkpoint_retention(run: BaseRun, options: RunOptions) -> Retention:
     )
 
 
-def _rebuilt_parameters(task: Task, options: RunOptions, preflight: Preflight) -> dict[str, str]:
+def _rebuilt_parameters(task: Task, options: RunOptions, startup: Startup) -> dict[str, str]:
     """Return checksums of the frozen parameters not to save. Raises `ConfigurationError` on resuming with others."""
     rebuilt = {}
-    if preflight.start:
+    if startup.checkpoint:
         from geartrain.training.checkpoint.dcp import read_state_dict_structure  # slow to import
 
-        rebuilt = omitted_checksums(read_state_dict_structure(preflight.start.path)["model"])
+        rebuilt = omitted_checksums(read_state_dict_structure(startup.checkpoint.path)["model"])
         if rebuilt:
-            check_same_base(task.build_model(options.seed), rebuilt, preflight.start.path)
+            check_same_base(task.build_model(options.seed), rebuilt, startup.checkpoint.path)
     if not rebuilt and not all(parameter.requires_grad for parameter in build_meta_model(task).parameters()):
         rebuilt = find_rebuilt_parameters(task, options.seed)
     return rebuilt

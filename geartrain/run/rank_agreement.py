@@ -35,7 +35,7 @@ _OPTIONS_OF_ONE_PROCESS = ("callbacks", "progress", "log_to", "timeout")
 # Processors round differently, so computed values need only be close: to 1 %, which also covers bfloat16.
 _COMPUTED_TOLERANCE = 0.01
 _ADVICE = "give all of them the same task and options, and seed what is random"
-_OUT_ADVICE = "give all of them the same path; to train, each host may have it on its own disk"
+_OUT_ADVICE = "give all of them the same path; to train, each node may have it on its own disk"
 _DATA_ADVICE = (
     "give each of them the whole dataset, shuffled or split with the same seed on all ranks, as in "
     "random_split(..., generator=torch.Generator().manual_seed(0)).\n  geartrain divides train_data, and the first "

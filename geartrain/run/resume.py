@@ -12,7 +12,7 @@ from geartrain.common.input_files import read_json, validate_data
 from geartrain.common.options import Option
 from geartrain.common.output_files import make_folder, write_files_atomically
 from geartrain.run.measurements import global_losses, idle_steps, mean_strategy_metrics
-from geartrain.run.preflight import Preflight
+from geartrain.run.startup import Startup
 from geartrain.training.checkpoint.files import (
     CheckpointMetadata,
     find_last_valid_checkpoint,
@@ -29,8 +29,8 @@ CHECKPOINT_DIR = "checkpoints"
 HISTORY_FILE = "history.json"
 
 
-def with_resume_point(preflight: Preflight, out: Path, other_runs: Sequence[Path] = ()) -> Preflight:
-    """Return `preflight` with the last valid checkpoint in `out` as `start`, and a note for each damaged one.
+def with_resume_point(startup: Startup, out: Path, other_runs: Sequence[Path] = ()) -> Startup:
+    """Return `startup` with the last valid checkpoint in `out` as `checkpoint`, and a note for each damaged one.
 
     Args:
         other_runs: Folders of the same run with other numbers of workers. They count if it has no checkpoint yet.
@@ -46,9 +46,9 @@ def with_resume_point(preflight: Preflight, out: Path, other_runs: Sequence[Path
                 checkpoint = candidate
     if checkpoint is None:
         notes = [f"{problem}; there is no earlier one" for problem in problems]
-        return preflight.with_notes(*notes)
+        return startup.with_notes(*notes)
     notes = [f"{problem}; using {checkpoint.name}" for problem in problems]
-    return replace(preflight.with_notes(*notes), start=read_checkpoint_metadata(checkpoint))
+    return replace(startup.with_notes(*notes), checkpoint=read_checkpoint_metadata(checkpoint))
 
 
 def describe_interruption(folder: Path | None) -> str:

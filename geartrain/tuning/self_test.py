@@ -2,7 +2,7 @@
 
 Each family of strategies is represented by one member, with options under which it must equal a plain loop. It trains
 half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint. In the
-family "quorum", two hosts on this machine train the first half,
+family "quorum", two nodes on this machine train the first half,
 and one of them then loses its checkpoint and gets the state from the other.
 """
 
@@ -388,18 +388,18 @@ class _FamilyTester:
         if find_spec("torchft") is None:
             return replace(result, outcome="skipped", reason="this needs torchft: pip install 'geartrain[quorum]'")
         halves = self._tokens.view(STEPS, 2, -1, _SEQ_LEN).clone()
-        halves[_RESUME_STEP, 1] = halves[_RESUME_STEP, 0]  # a host's samples do not count in the step in which it joins
+        halves[_RESUME_STEP, 1] = halves[_RESUME_STEP, 0]  # a node's samples do not count in the step in which it joins
         plain_loop = self._train_plain_loop(halves.flatten(0, 2))
         try:
             with loopback_lighthouse(min_hosts=2) as first, loopback_lighthouse(min_hosts=2) as second:
-                run_host = partial(_run_quorum_host, self._make_task, result.strategy, self._device, (first, second))
-                outcomes = run_as_hosts([partial(run_host, halves[:, host], host, folder) for host in range(2)])
+                run_node = partial(_run_quorum_node, self._make_task, result.strategy, self._device, (first, second))
+                outcomes = run_as_hosts([partial(run_node, halves[:, node], node, folder) for node in range(2)])
         except Exception as error:
             return replace(result, outcome="failed", reason=f"training failed: {error}", details=traceback.format_exc())
         errors = torch.tensor([plain_loop.weight_error(torch.tensor(weights)) for weights, _ in outcomes])
         result = replace(result, weight_error=errors.max().item(), step_time=outcomes[0][1])
         if not errors.max() <= _TOLERANCE:
-            return replace(result, outcome="failed", reason="a host's model has other weights than the plain loop's")
+            return replace(result, outcome="failed", reason="a node's model has other weights than the plain loop's")
         return replace(result, outcome="passed")
 
     def _num_workers_for(self, strategy: str) -> int:
@@ -462,18 +462,18 @@ class _FamilyTester:
             return None
 
 
-def _run_quorum_host(
+def _run_quorum_node(
     make_task: Callable[..., Task],
     strategy: str,
     device: str,
     lighthouses: Sequence[str],
     batches: Tensor,
-    host: int,
+    node: int,
     folder: Path,
 ) -> tuple[list[float], float | None]:
     """Train both halves of the steps, each with a lighthouse, and return the final weights and the step time."""
 
-    def train_host(tokens: Tensor, steps: int, lighthouse: str, name: str) -> RunResult:
+    def train_node(tokens: Tensor, steps: int, lighthouse: str, name: str) -> RunResult:
         return train(
             make_task(loss=_loss, train_data=_dataset(tokens.flatten(0, 1))),
             strategy=strategy,
@@ -489,11 +489,11 @@ def _run_quorum_host(
             progress=False,
         )
 
-    train_host(batches, _RESUME_STEP, lighthouses[0], f"host-{host}")
-    if host == 0:
-        result = train_host(batches, STEPS, lighthouses[1], "host-0")
+    train_node(batches, _RESUME_STEP, lighthouses[0], f"node-{node}")
+    if node == 0:
+        result = train_node(batches, STEPS, lighthouses[1], "node-0")
     else:
-        result = train_host(batches[_RESUME_STEP:], STEPS, lighthouses[1], "new-host")
+        result = train_node(batches[_RESUME_STEP:], STEPS, lighthouses[1], "new-node")
     return _flat_weights(result.model).tolist(), result.timing.step_time
 
 

@@ -93,7 +93,7 @@ def cells():
                 yield pytest.param(name, strategy, "real", marks=[pytest.mark.slow, pytest.mark.multi])
 
 
-@pytest.mark.trial
+@pytest.mark.preflight
 @pytest.mark.filterwarnings("ignore:torch.distributed.nn.functional", "ignore:`broadcast_buffers`")
 @pytest.mark.parametrize(("name", "strategy", "engine"), list(cells()))
 def test_recipe_trains_as_in_plain_pytorch(name, strategy, engine):

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from geartrain.run.preflight import Preflight
 from geartrain.run.resume import History, describe_interruption, recover_history, with_resume_point
+from geartrain.run.startup import Startup
 from tests.training.checkpoint.parts import make_checkpoint, make_logs, make_metadata
 
 
@@ -29,10 +29,10 @@ def test_other_runs_count_only_if_the_run_has_no_checkpoint(own, others, expecte
             path = make_checkpoint(folders[-1] / "checkpoints", abs(step))
             if step < 0:
                 (path / "checkpoint.json").unlink()
-    preflight = with_resume_point(Preflight(notes=("earlier",)), folders[0], folders[1:])
-    start = preflight.start
+    startup = with_resume_point(Startup(notes=("earlier",)), folders[0], folders[1:])
+    start = startup.checkpoint
     assert (start and (folders.index(start.path.parents[1]), start.step)) == expected
-    assert len(preflight.notes) == 1 + num_notes
+    assert len(startup.notes) == 1 + num_notes
 
 
 def test_interruption_names_the_last_checkpoint(tmp_path):

@@ -9,7 +9,7 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.run.learning import loss_warnings
-from geartrain.tuning.conformance.trial import RESUME_WARNING, UNREPEATABLE_WARNING
+from geartrain.tuning.conformance.preflight import RESUME_WARNING, UNREPEATABLE_WARNING
 from tests.training.task.parts import cross_entropy, make_task, network
 
 train = partial(gt.train, workers=2, batch=8, steps=4, engine="simulated", cluster="ethernet-10g")
@@ -44,7 +44,7 @@ class CountingSGD(torch.optim.SGD):
         super().step()
 
 
-@pytest.mark.trial
+@pytest.mark.preflight
 @pytest.mark.parametrize(
     ("changes", "lost"),
     [
@@ -55,16 +55,16 @@ class CountingSGD(torch.optim.SGD):
 )
 def test_resumed_run_equals_an_uninterrupted_one_or_warns(changes, lost, tmp_path):
     task = make_task(**changes)
-    uninterrupted = train(task, workers=1)
+    uninterrupted = train(task, strategy="fsdp", workers=1)
     assert uninterrupted.warnings == ()
     for steps in (2, 4):
-        resumed = train(task, workers=1, steps=steps, out=tmp_path, resume=True)
+        resumed = train(task, strategy="fsdp", workers=1, steps=steps, out=tmp_path, resume=True)
     assert resumed.warnings == tuple(RESUME_WARNING.format(name) for name in lost)
     assert (resumed.quality.losses != uninterrupted.quality.losses) == bool(lost)
     assert (resumed.headline() != uninterrupted.headline()) == bool(lost)
 
 
-@pytest.mark.trial
+@pytest.mark.preflight
 @pytest.mark.parametrize("rate", [0.0, 0.5])
 def test_teacher_outside_the_model_warns_only_if_it_changes(rate):
     teacher = network()
@@ -75,7 +75,7 @@ def test_teacher_outside_the_model_warns_only_if_it_changes(rate):
     def loss(model, batch):
         return cross_entropy(model, batch) + (model[0].bias - teacher[0].bias.detach()).square().sum()
 
-    result = train(make_task(loss=loss, after_step=update))
+    result = train(make_task(loss=loss, after_step=update), strategy="zero1")
     assert result.warnings == (UNREPEATABLE_WARNING,) * (rate > 0)
 
 

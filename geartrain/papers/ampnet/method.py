@@ -77,6 +77,7 @@ class AMPNet(Strategy):
     effect = "asynchronous"
     requirements = Requirements(real_batches=True, sequential_model=True, modules=True)
     attach_unsupported_reason = "it calls the model's submodules itself, on different workers"
+    splits_model = True
 
     num_microbatches: Count = 8
     max_in_flight: Count = 4

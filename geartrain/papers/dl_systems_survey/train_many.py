@@ -45,10 +45,10 @@ from geartrain.run.execute import (
     with_worker_result,
 )
 from geartrain.run.options import RunOptions, as_folder
-from geartrain.run.preflight import Preflight
 from geartrain.run.preparation import describe_run, prepare_training
 from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import describe_interruption
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
@@ -179,7 +179,7 @@ class _Model:
     """
 
     options: RunOptions
-    preflight: Preflight
+    startup: Startup
     trainer: Trainer
     folder: Path
     result: RunResult
@@ -214,8 +214,8 @@ def _train_on_shared_devices(
         stack.enter_context(report_user_errors())
 
         models = []
-        for name, (run, own_options, preflight) in opened.items():
-            models.append(_prepare_model(name, run, own_options, preflight, engines, stack))
+        for name, (run, own_options, startup) in opened.items():
+            models.append(_prepare_model(name, run, own_options, startup, engines, stack))
         records = _train_models(models, engines, first_run.cluster, workers, config.layer_groups, launch)
 
         names = list(runs)
@@ -239,11 +239,11 @@ def _train_on_shared_devices(
 
 
 def _prepare_model(
-    name: str, run: Run, options: RunOptions, preflight: Preflight, engines: EngineFactory, stack: ExitStack
+    name: str, run: Run, options: RunOptions, startup: Startup, engines: EngineFactory, stack: ExitStack
 ) -> _Model:
     """Build a model's trainer. Its temporary folders last until `stack` closes."""
     backend = ClusterBackend(run, options, engines, trace_if_needed(run))
-    prepared = prepare_training(run, options, preflight, backend)
+    prepared = prepare_training(run, options, startup, backend)
     launch = current_launch(run.engine)
     folder = options.out or shared_temporary_folder(launch, stack)
     # The weights are staged, since it is only known after the run which of the models have finished.
@@ -252,9 +252,7 @@ def _prepare_model(
     # The tasks may all have the same name. Their own subjects keep a report from ranking them like strategies.
     setup = describe_run(run, options, backend, "train").model_copy(update={"subject": name})
     callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
-    return _Model(
-        options, preflight, trainer, folder, initial_result(setup, run, options, preflight, prepared), callbacks
-    )
+    return _Model(options, startup, trainer, folder, initial_result(setup, run, options, startup, prepared), callbacks)
 
 
 def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
@@ -292,7 +290,7 @@ def _train_models(
             check_layer_groups(model.trainer.task, layer_groups)
     if launch.rank == 0:
         for model in models:
-            begin_output(model.options, model.preflight)
+            begin_output(model.options, model.startup)
 
     with ExitStack() as stack:
         display = stack.enter_context(open_progress_display(options.progress, ()))

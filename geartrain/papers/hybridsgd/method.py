@@ -73,6 +73,7 @@ class HybridSGD(CostBasedChoice, SparseLinearStrategy):
         venue="arXiv 2501.07526",
         section="the abstract, the partitioning figure and the first author's s-step code",
     )
+    splits_model = True
 
     replicas: RankCount | None = None
     unroll: Annotated[int, Range(1, 4096)] | None = None

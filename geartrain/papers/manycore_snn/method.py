@@ -72,6 +72,7 @@ class ManycoreSNN(Strategy):
     requirements = Requirements(data_dependent=True)
     on_resize = "parts"
     attach_unsupported_reason = "it splits the neurons of a SpikingTask"
+    splits_model = True
 
     max_activity: Proportion = 1.0
     threshold_warmup: bool = False

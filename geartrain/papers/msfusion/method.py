@@ -90,6 +90,7 @@ class MSFusion(Strategy):
     effect = "partial"
     requirements = Requirements(modules=True)
     attach_unsupported_reason = "it builds a narrower copy of the model for each worker"
+    splits_model = True
 
     width: str | float | Sequence[float] = "0.5"
     period: Count = 10

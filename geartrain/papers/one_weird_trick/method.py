@@ -81,6 +81,7 @@ class OneWeirdTrick(CostBasedChoice, Strategy):
     )
     on_resize = "parts"
     attach_unsupported_reason = "it shards the final linear layers and runs their forward and backward passes itself"
+    splits_model = True
 
     exchange: ActivationExchange = "interleave"
     update_every_round: bool = False

@@ -71,6 +71,7 @@ class TableWise(CostBasedChoice, Strategy):
     )
     on_resize = "parts"
     attach_unsupported_reason = "each worker builds only its own embedding tables"
+    splits_model = True
 
     sharder: Literal["size", "lookup", "round_robin"] = "size"
     owners: str | None = None

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import pkgutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
+from geartrain.common.parts import load_entry_point
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.strategy import OnResize, Paper, Requirements, Roles, TrainingEffect
@@ -238,7 +238,8 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         """See `GivesHint`. Whoever has chosen a codec, an aggregator or a delay needs none."""
         if self.name != DDP.name or self.all_reduce_algorithm is None or self.delay:
             return None
-        # `auto` imports this module, so it is looked up late.
-        describe_gain = pkgutil.resolve_name("geartrain.tuning.auto.hint:describe_gain")
+        describe_gain = load_entry_point("geartrain.training", "describe_gain_of_auto")
+        if describe_gain is None:
+            return None
         text: str | None = describe_gain(model, split, num_workers, task, steps)
         return text

@@ -81,6 +81,7 @@ class LayoutStrategy(TensorParallelOptions, CheckpointOptions, OffloadOptions, P
     """Base class of `Parallel` and its presets, with the options that all of them accept."""
 
     attach_unsupported_reason = "it builds and splits the model itself; in your own loop, use PyTorch's `fully_shard`"
+    splits_model = True
 
     def __post_init__(self) -> None:
         # A sequence is stored in its text form, so that equal layouts compare, hash and print alike.

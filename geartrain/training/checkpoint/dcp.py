@@ -187,7 +187,7 @@ class DistributedCheckpointWriter:
     Args:
         folder: The checkpoint folder, which all workers can access.
         state: This worker's `Worker.state_dict()`.
-        copy: Copy the state to host memory. Training may then go on while another thread calls the methods.
+        copy: Copy the state to host memory. Training may then continue while another thread calls the methods.
 
     Attributes:
         checksums: The SHA-256 of each file that this worker has written, by its path within `folder`.

@@ -1,4 +1,4 @@
-"""Runs whose hosts share no storage.
+"""Runs whose nodes share no storage.
 
 Every disk then gets a checkpoint of its own, in the usual format: the whole model, and the state of the workers that
 write to that disk. So any one disk is enough to resume, and all of them together resume exactly.
@@ -59,8 +59,8 @@ SHARED_DISK = Disks()
 def shared_storage_error(reason: str) -> ConfigurationError:
     """Return the error for a run that needs shared storage and has none."""
     return ConfigurationError(
-        "the hosts do not share a folder, and {}\n"
-        "  give {} a bucket or a folder that all of them can access, or keep a whole replica on each host, "
+        "the nodes do not share a folder, and {}\n"
+        "  give {} a bucket or a folder that all of them can access, or keep a whole replica on each node, "
         "as ddp, diloco and hsdp do",
         reason,
         Option("out"),
@@ -86,4 +86,4 @@ def check_whole_replicas(ctx: Context, disks: Disks, weights: Mapping[str, Any])
     all_shards = set().union(*shards_by_leader.values())
     for leader, held in shards_by_leader.items():
         if held != all_shards:
-            raise shared_storage_error(f"the host of rank {leader} holds only a part of the model")
+            raise shared_storage_error(f"the node of rank {leader} holds only a part of the model")

@@ -76,7 +76,7 @@ class CheckpointMetadata:
         log_checksums: Checksum of each log segment since the start of the run, by file name.
         metrics: The finite results of the evaluation after this step, if there was one.
         loss_exploded: See `has_exploded`. The weights are finite, but probably beyond rescue.
-        workers_on_all_disks, attempt: If hosts saved to their own disks, the workers of the whole run, and
+        workers_on_all_disks, attempt: If nodes saved to their own disks, the workers of the whole run, and
             `Disks.attempt`. All other fields describe this disk's checkpoint.
         worker_speeds: See `CheckpointConfig`.
     """

@@ -83,7 +83,7 @@ class CheckpointConfig:
         resumes_own_state: Whether `resume` is this disk's checkpoint of a set that has the state of every worker.
         resume_time: Clock time in seconds at which the run resumes. Defaults to the time of the checkpoint.
         retention: The checkpoints to keep.
-        background: Write while training goes on. Has no effect in virtual time, in which writing is free.
+        background: Write while training continues. Has no effect in virtual time, in which writing is free.
         rebuilt: The frozen parameters to leave out; see `find_rebuilt_parameters`.
         worker_speeds: Those that were chosen for the shares of the batch, if a resumed run is to keep them.
     """

@@ -5,7 +5,7 @@
 3. Every rank writes its own files, and posts their checksums.
 4. The lowest live rank merges the metadata, commits the checkpoint, and deletes those that are no longer needed.
 
-If hosts share no storage, the ranks of each disk do all this among themselves.
+If nodes share no storage, the ranks of each disk do all this among themselves.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class CheckpointWriter:
 
     Args:
         log_checksums: Those of the log segments from before a resume.
-        background: Whether training goes on during `write`.
+        background: Whether training continues during `write`.
     """
 
     def __init__(

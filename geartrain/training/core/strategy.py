@@ -133,6 +133,8 @@ class Strategy(ABC):
         task_kind: The specialized tasks, such as graphs, that the strategy is limited to. None for general strategies.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
+        splits_model: Whether it divides the model or its state among workers, as sharding and pipelines do. For such
+            a strategy, and for one with an `optimizer_split_granularity`, `train` runs a preflight check.
         on_lost_worker: Behavior when a worker's process or node fails. "restarts": the run ends, and a launcher can
             restart it from a checkpoint. "survives": the same, except that simulated workers continue. "ends": the run
             cannot be resumed, because its state cannot be saved.
@@ -150,6 +152,7 @@ class Strategy(ABC):
     paper: ClassVar[Paper]
     task_kind: ClassVar[TaskKind | None] = None
     attach_unsupported_reason: ClassVar[str] = ""
+    splits_model: ClassVar[bool] = False
     on_lost_worker: ClassVar[OnLostWorker] = "restarts"
 
     participation: float = 1.0

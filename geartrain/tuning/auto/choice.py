@@ -50,7 +50,7 @@ class AutoJob:
         task: None in a prediction and in a user's loop.
         steps: The length of the run, or None if it is not known.
         exact: Whether the weights must be those of `ddp`.
-        in_quorum: Whether hosts may come and go.
+        in_quorum: Whether the job is elastic.
         builds_model: False in a user's loop, whose model can be neither sharded nor run in micro-batches.
     """
 
@@ -92,7 +92,7 @@ class Choice:
 
 
 def parse_choice(text: object) -> Strategy:
-    """Parse an earlier choice. It comes from a checkpoint or another host, and so must not name any code to run.
+    """Parse an earlier choice. It comes from a checkpoint or another node, and so must not name any code to run.
 
     Raises:
         StrategyError: If `auto` never chooses such a strategy.
@@ -251,11 +251,11 @@ def _layouts(job: AutoJob) -> Iterator[Strategy]:
         counts = [2**power for power in range(smallest_share.bit_length())]
 
     replicas: list[Strategy] = [DDP()]
-    per_host = math.gcd(*Counter(placement.nodes).values())
-    if job.in_quorum and per_host > 1:
-        replicas.append(Parallel(dp_shard=per_host, replicate=DDP()))
-    elif 1 < per_host < placement.num_workers:
-        replicas.append(HSDP(dp_shard=per_host))
+    per_node = math.gcd(*Counter(placement.nodes).values())
+    if job.in_quorum and per_node > 1:
+        replicas.append(Parallel(dp_shard=per_node, replicate=DDP()))
+    elif 1 < per_node < placement.num_workers:
+        replicas.append(HSDP(dp_shard=per_node))
     if placement.num_workers > 1 and not job.in_quorum:
         replicas.append(FSDP())
     for replica in replicas:

@@ -12,7 +12,7 @@ from geartrain.training.core.exchange_timer import StepSplit
 from geartrain.training.task.definition import Task
 from geartrain.tuning.auto import rule
 from geartrain.tuning.auto.choice import AutoJob, choose
-from geartrain.tuning.auto.hosts import Hosts, untraced_workload, with_step_times
+from geartrain.tuning.auto.hardware import Hardware, untraced_workload, with_step_times
 
 _AMPLE_MEMORY = 2**50
 
@@ -31,18 +31,18 @@ def describe_gain(
     # The bandwidth at which a ring would take as long as the exchange did.
     gradient_bytes = sum(parameter.nbytes for parameter in model.parameters() if parameter.requires_grad)
     bandwidth = 2 * (num_workers - 1) / num_workers * gradient_bytes / split.communication
-    hosts = Hosts(
+    hardware = Hardware(
         nodes=tuple(range(num_workers)),
         step_times=(max(split.compute, 1e-9),) * num_workers,
         memory=_AMPLE_MEMORY,
         has_gpus=split.on_gpu,
         network=MeasuredLink(latency=0.0, bandwidth=bandwidth),
     )
-    workload = untraced_workload(model, hosts.device, max(split.compute, 1e-9))
+    workload = untraced_workload(model, hardware.device, max(split.compute, 1e-9))
     compute_model = Roofline()
     job = AutoJob(
         workload=workload,
-        placement=with_step_times(hosts.cluster(), hosts, workload, compute_model),
+        placement=with_step_times(hardware.cluster(), hardware, workload, compute_model),
         batch=num_workers,
         compute_model=compute_model,
         task=task,

@@ -76,6 +76,6 @@ def choose(estimates: Sequence[Estimate], steps: int | None) -> int:
         if has_enough_rounds and estimate.time_to_target <= limit:
             worthwhile.append(estimate)
     candidates = worthwhile or exact
-    soonest = min(estimate.time_to_target for estimate in candidates)
-    mildest = next(estimate for estimate in candidates if estimate.time_to_target <= TOLERANCE * soonest)
+    shortest_time = min(estimate.time_to_target for estimate in candidates)
+    mildest = next(estimate for estimate in candidates if estimate.time_to_target <= TOLERANCE * shortest_time)
     return estimates.index(mildest)

@@ -29,7 +29,13 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.meta_model import build_meta_model
 from geartrain.training.task_host import QuorumConfig
 from geartrain.tuning.auto.choice import AutoJob, Choice, choose, find_layout, with_batch_shares
-from geartrain.tuning.auto.hosts import Hosts, measure_hosts, untraced_workload, with_future_host, with_step_times
+from geartrain.tuning.auto.hardware import (
+    Hardware,
+    measure_hardware,
+    untraced_workload,
+    with_future_node,
+    with_step_times,
+)
 from geartrain.tuning.auto.strategy import JOINED, RESUMED, Auto, device_memory
 
 _MIN_STEPS_TO_MEASURE = 10
@@ -81,14 +87,14 @@ class _Chooser:
             )
 
         launch = current_launch(run.engine)
-        nominal = launch.on_rank_zero(self._nominal_hosts)
+        nominal = launch.on_rank_zero(self._nominal_hardware)
         job = self._job_on(nominal)
         plain = CostCache(job.workload).evaluate(DDP(), job.placement, job.batch, job.compute_model)
         reason = self._reason_not_to_measure(plain.seconds)
         if reason is not None:
             return Choice(strategy=find_layout(job), headline=reason, reasons={})
 
-        program = _HostMeasurement(
+        program = _HardwareMeasurement(
             task=self.request.task,
             samples=math.ceil(run.batch / run.workers),
             times_step=plain.fits_with_margin,
@@ -98,11 +104,11 @@ class _Chooser:
         record = self.request.engine.run(program, run.cluster, workers=run.workers, seed=self.request.options.seed)
         if record.interrupted:
             raise KeyboardInterrupt(record.interrupted)
-        found: Hosts | str = launch.on_rank_zero(lambda: record.results[0])
+        found: Hardware | str = launch.on_rank_zero(lambda: record.results[0])
         if isinstance(found, str):
             return self.auto.keep(found, JOINED)
-        hosts = found if self.request.quorum is None else with_future_host(found)
-        return choose(with_batch_shares(self._job_on(hosts))).with_reason("Measured", hosts.describe())
+        hardware = found if self.request.quorum is None else with_future_node(found)
+        return choose(with_batch_shares(self._job_on(hardware))).with_reason("Measured", hardware.describe())
 
     def _nodes(self) -> tuple[int, ...]:
         """Return the node of each worker, as its context will."""
@@ -111,14 +117,14 @@ class _Chooser:
             return self.request.placement.nodes
         return tuple(topology.machine_by_rank[: self.request.run.workers])
 
-    def _nominal_hosts(self) -> Hosts:
+    def _nominal_hardware(self) -> Hardware:
         """Return what is known without measuring: the cluster, or that all devices are like this machine's."""
         nodes = self._nodes()
         if self.request.run.engine != "real":
-            return Hosts(nodes=nodes, memory=self.request.placement.device(0).memory, has_gpus=False)
+            return Hardware(nodes=nodes, memory=self.request.placement.device(0).memory, has_gpus=False)
         device = torch.device(select_device(self.request.options.device, self.request.run.workers))
         workers_here = nodes.count(nodes[0]) if current_launch().is_launched else len(nodes)
-        return Hosts(nodes=nodes, memory=device_memory(device, workers_here), has_gpus=device.type == "cuda")
+        return Hardware(nodes=nodes, memory=device_memory(device, workers_here), has_gpus=device.type == "cuda")
 
     def _reason_not_to_measure(self, step_time: float) -> str | None:
         if self.request.quorum is not None:  # the others may have chosen already
@@ -133,14 +139,14 @@ class _Chooser:
         if self.request.workload is None or launch.is_launched:
             step_time = math.inf
         if _is_too_short(self.request.options.steps, step_time, _is_on_one_machine(self.request.run)):
-            return "the run is too short for measuring to pay"
+            return "the run is too short to be worth measuring"
         return None
 
-    def _job_on(self, hosts: Hosts) -> AutoJob:
+    def _job_on(self, hardware: Hardware) -> AutoJob:
         run = self.request.run
         cluster = run.cluster
         if run.engine == "real":
-            cluster = hosts.cluster()
+            cluster = hardware.cluster()
             if "batch_split" in run.cluster.model_fields_set:
                 cluster = cluster.model_copy(update={"batch_split": run.cluster.batch_split})
         workload = self.request.workload
@@ -149,16 +155,16 @@ class _Chooser:
             model = build_meta_model(self.request.task)
             device = cluster.nodes[0].device
             seconds = _FLOP_PER_PARAMETER * sum(p.numel() for p in model.parameters()) / max(device.flops.values())
-            if hosts.step_times is not None:
-                seconds = max(hosts.step_times) / hosts.samples
+            if hardware.step_times is not None:
+                seconds = max(hardware.step_times) / hardware.samples
             workload = untraced_workload(model, device, seconds)
             compute_model = Roofline()
         batch = run.batch
-        placement = with_step_times(cluster, hosts, workload, compute_model)
+        placement = with_step_times(cluster, hardware, workload, compute_model)
         if self.request.quorum is None:
             set_node_speeds(placement, workload, batch, compute_model)
-        elif hosts.network is not None:  # each host has a batch of its own
-            batch = round(hosts.samples * len(hosts.nodes))
+        elif hardware.network is not None:  # each node has a batch of its own
+            batch = round(hardware.samples * len(hardware.nodes))
         return self._job(workload, placement, compute_model, batch)
 
     def _job(self, workload: Workload, placement: Placement, compute_model: ComputeModel, batch: int) -> AutoJob:
@@ -203,13 +209,13 @@ def _is_on_one_machine(run: BaseRun) -> bool:
 
 
 def _is_too_short(steps: int, step_time: float, is_on_one_machine: bool) -> bool:
-    """Return whether measuring would not pay."""
+    """Return whether measuring would cost more time than it can save."""
     return steps < _MIN_STEPS_TO_MEASURE or (is_on_one_machine and steps * step_time < _MIN_SECONDS_TO_MEASURE)
 
 
 @dataclass(frozen=True, kw_only=True)
-class _HostMeasurement:
-    """What every rank runs. It returns the hosts, or the strategy of the job that is already running.
+class _HardwareMeasurement:
+    """What every rank runs. It returns the hardware, or the strategy of the job that is already running.
 
     Attributes:
         times_step: Whether a device has room for the whole model and `samples` samples.
@@ -219,10 +225,10 @@ class _HostMeasurement:
     task: Task
     samples: int
     times_step: bool
-    nominal: Hosts | None
+    nominal: Hardware | None
     quorum: QuorumConfig | None
 
-    def __call__(self, ctx: Context) -> Hosts | str:
+    def __call__(self, ctx: Context) -> Hardware | str:
         seconds = None
         if self.times_step:
             seconds = tuple(measure_step_times(ctx, self.task, self.samples))
@@ -231,8 +237,8 @@ class _HostMeasurement:
         own_seconds = None if seconds is None else seconds[ctx.rank]
         memory = device_memory(ctx.device, ctx.nodes.count(ctx.nodes[ctx.rank]))
 
-        def measure(members: Members) -> Hosts:
-            return measure_hosts(ctx, members, own_seconds, self.samples, memory)
+        def measure(members: Members) -> Hardware:
+            return measure_hardware(ctx, members, own_seconds, self.samples, memory)
 
         if self.quorum is None:
             return measure(Members(group=ctx.workers, nodes=ctx.nodes))

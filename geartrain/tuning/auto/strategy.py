@@ -28,28 +28,34 @@ from geartrain.training.core.membership import Members
 from geartrain.training.core.strategy import Paper, Requirements, Strategy, TrainingEffect
 from geartrain.training.strategy_api import Context, StepHooks, Task, TaskWorker, TrainingLoop
 from geartrain.tuning.auto.choice import AutoJob, Choice, choose, parse_choice, with_batch_shares
-from geartrain.tuning.auto.hosts import Hosts, measure_hosts, untraced_workload, with_future_host, with_step_times
+from geartrain.tuning.auto.hardware import (
+    Hardware,
+    measure_hardware,
+    untraced_workload,
+    with_future_node,
+    with_step_times,
+)
 
 logger = logging.getLogger(__name__)
 
-JOINED = "the job that this host joins trains with it"
+JOINED = "the job that this node joins already uses it"
 RESUMED = "the run has trained with it so far"
 
 _TIMED_STEPS = 3
 _CHOICE_KEY = "chosen strategy"
 _UNEQUAL_STEP_TIMES = 1.25
-"""The ratio of the slowest step to the mean, from which a user's loop is told that shares would pay."""
+"""The ratio of the slowest step to the mean, from which a user's loop is told that uneven batches would be faster."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Auto(CostBasedChoice, Strategy):
-    """Chooses the strategy and the batch shares, from the speed of the links and of each host.
+    """Chooses the strategy and the batch shares, from the speed of the links and of each node.
 
         time to the target = predicted step time * steps needed         for each combination that the task can run
         stay exact, unless another combination is 1.25 times as fast    then take the mildest within 10 % of the best
 
-    A simulated run knows its cluster. Real hosts measure their links and their steps in a few seconds. In your own
-    loop, the first three steps are those of `ddp`, and are timed. A resumed run keeps the choice, and a host that
+    A simulated run knows its cluster. Real nodes measure their links and their steps in a few seconds. In your own
+    loop, the first three steps are those of `ddp`, and are timed. A resumed run keeps the choice, and a node that
     joins a quorum takes that of the job.
 
     Differs from the paper: it has none. The steps that each combination needs were measured on two small models.
@@ -168,12 +174,12 @@ def _without_choice(state: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in state.items() if key != _CHOICE_KEY}
 
 
-def device_memory(device: torch.device, workers_on_host: int) -> int:
-    """Return the bytes of a worker's GPU, or its part of the host's memory."""
+def device_memory(device: torch.device, workers_on_node: int) -> int:
+    """Return the bytes of a worker's GPU, or its part of the node's memory."""
     if device.type == "cuda":
         return torch.cuda.get_device_properties(device).total_memory
     total: int = psutil.virtual_memory().total
-    return total // workers_on_host
+    return total // workers_on_node
 
 
 class AutoHooks(StepHooks):
@@ -190,7 +196,7 @@ class AutoHooks(StepHooks):
         self._step_times: list[float] = []
         self.chosen: Strategy | None = None
         self.remaining_steps: int | None = None
-        # Without overlap, the time until the end of backward is all compute. A host joins its quorum after the choice.
+        # Without overlap, the time until the end of backward is all compute. A node joins its quorum after the choice.
         quorum = ctx.quorum
         ctx.quorum = None
         try:
@@ -240,24 +246,24 @@ class AutoHooks(StepHooks):
         step_time = max(min(self._step_times), 1e-9)
         memory = self._memory()
 
-        def measure(members: Members) -> Hosts:
-            return measure_hosts(ctx, members, step_time, samples=1, memory=memory)
+        def measure(members: Members) -> Hardware:
+            return measure_hardware(ctx, members, step_time, samples=1, memory=memory)
 
         if ctx.quorum is None:
-            hosts = measure(Members(group=ctx.workers, nodes=ctx.nodes[: ctx.num_workers]))
+            hardware = measure(Members(group=ctx.workers, nodes=ctx.nodes[: ctx.num_workers]))
         else:
             found = ctx.quorum.find_strategy_or_measure(measure)
             if isinstance(found, str):
                 return self._auto.keep(found, JOINED)
-            hosts = with_future_host(found)
-        assert hosts.step_times is not None, "all have timed their steps"
-        slowest = max(hosts.step_times)
-        workload = untraced_workload(self._loop.model, hosts.device, slowest)
+            hardware = with_future_node(found)
+        assert hardware.step_times is not None, "all have timed their steps"
+        slowest = max(hardware.step_times)
+        workload = untraced_workload(self._loop.model, hardware.device, slowest)
         compute_model = Roofline()
         job = AutoJob(
             workload=workload,
-            placement=with_step_times(hosts.cluster(), hosts, workload, compute_model),
-            batch=len(hosts.nodes),
+            placement=with_step_times(hardware.cluster(), hardware, workload, compute_model),
+            batch=len(hardware.nodes),
             compute_model=compute_model,
             steps=self.remaining_steps,
             exact=self._auto.exact,
@@ -267,14 +273,14 @@ class AutoHooks(StepHooks):
         with untimed():
             choice = choose(job)
 
-        balanced = len(hosts.step_times) / sum(1 / seconds for seconds in hosts.step_times)
+        balanced = len(hardware.step_times) / sum(1 / seconds for seconds in hardware.step_times)
         if slowest > _UNEQUAL_STEP_TIMES * balanced:
             text = (
                 f"your loop loads the data, so its shares stay as they are. In proportion to speed, they would save "
                 f"about {format_time(slowest - balanced)} a step; see `batch_weight` of attach"
             )
             choice = choice.with_reason("Batch", text)
-        return choice.with_reason("Measured", hosts.describe())
+        return choice.with_reason("Measured", hardware.describe())
 
     def _memory(self) -> int:
         """Return the bytes for what an `untraced_workload` knows of: weights, gradients, moments and the strategy's."""

@@ -20,9 +20,9 @@ from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_para
 from geartrain.run.arguments import StrategyLike, TaskLike, validate_batch_size
 from geartrain.run.config import TrainingOptions
 from geartrain.run.options import RunOptions, as_folder
-from geartrain.run.preflight import Preflight
 from geartrain.run.rank_agreement import agree_on_runs, check_same
 from geartrain.run.run import unchecked_copy
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.compute.models import ComputeModel
@@ -296,7 +296,7 @@ def build_grid(
     return Grid(
         runs=runs,
         options=options,
-        preflight=Preflight(warnings=warnings),
+        startup=Startup(warnings=warnings),
         traced=first.workload or task_workload_if_traceable(task, options.seed),
         engines=create_engines(runs, options, timings_file=options.out / OP_TIMINGS_FILE if options.out else None),
         seeds=seeds,

@@ -13,8 +13,8 @@ from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_can_start_ranks, check_int_range
 from geartrain.run.options import SOME_FOLDER, RunOptions
-from geartrain.run.preflight import Preflight
 from geartrain.run.run import unchecked_copy
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.engine import check_faults_supported
 from geartrain.simulator.runs.backend import place
@@ -58,7 +58,7 @@ class Job:
 
     run: Run
     options: RunOptions
-    preflight: Preflight
+    startup: Startup
     setup: RunSetup
     is_baseline: bool = False
 
@@ -109,7 +109,7 @@ class Grid:
 
     runs: Sequence[Run]
     options: RunOptions
-    preflight: Preflight
+    startup: Startup
     traced: Workload | None
     engines: EngineFactory
     seeds: Sequence[int] = (0,)
@@ -201,7 +201,7 @@ class Grid:
             # An earlier round may have left checkpoints in the folder.
             options = replace(options, steps=steps, resume=options.out is not None)
             setup = setup.model_copy(update={"max_steps": steps})
-        return Job(run, options, self.preflight, setup)
+        return Job(run, options, self.startup, setup)
 
     def _one_worker_jobs(self, cluster: str) -> list[Job]:
         """Return the jobs that train one worker alone, with the batch sizes and learning rates of the most workers."""
@@ -239,7 +239,7 @@ class Grid:
         setup = describe_compared_run(alone, options, self.engines)
         if setup.is_own_baseline:  # the name under which the compared runs look it up
             setup = setup.model_copy(update={"strategy": compared.setup.strategy})
-        return Job(alone, options, Preflight(), setup, is_baseline=True)
+        return Job(alone, options, Startup(), setup, is_baseline=True)
 
     def check(self) -> None:
         """Raise `ConfigurationError` if an option does not apply, or if any run cannot start."""

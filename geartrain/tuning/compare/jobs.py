@@ -9,9 +9,9 @@ from pathlib import Path
 from geartrain.common.errors import ConfigurationError, GeartrainError, TaskError
 from geartrain.common.output_files import make_folder
 from geartrain.reports.loader import read_run
-from geartrain.run.preflight import Preflight
 from geartrain.run.resume import with_resume_point
 from geartrain.run.run import unchecked_copy
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.trace.run_files import RUN_FILE
@@ -25,11 +25,11 @@ def execute_job(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
     """Execute a job, from its last checkpoint if the comparison is resumed. A failure becomes its result."""
     engines.begin(job)
     options = job.options
-    preflight = job.preflight
+    startup = job.startup
     if job.is_baseline:
         return _execute_baseline(grid, job, engines)
     if options.out is None:
-        return measure_run(job.run, options, preflight, engines, grid.traced, engines.amend)
+        return measure_run(job.run, options, startup, engines, grid.traced, engines.amend)
     launch = current_launch(job.run.engine)
     try:
         with launch.together():
@@ -37,25 +37,25 @@ def execute_job(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
     except ConfigurationError as error:
         # The measurements are still worth printing.
         unsaved = replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False, log_to=())
-        return with_error(measure_run(job.run, unsaved, preflight, engines, grid.traced, engines.amend), str(error))
+        return with_error(measure_run(job.run, unsaved, startup, engines, grid.traced, engines.amend), str(error))
     if options.resume:
         try:
             with launch.together():
-                preflight = launch.on_rank_zero(partial(_find_resume_point, grid, job))
+                startup = launch.on_rank_zero(partial(_find_resume_point, grid, job))
         except GeartrainError as error:
             return launch.on_rank_zero(partial(failed_result, job, str(error)))
-    return measure_run(job.run, options, preflight, engines, grid.traced, engines.amend)
+    return measure_run(job.run, options, startup, engines, grid.traced, engines.amend)
 
 
 def _execute_baseline(grid: Grid, job: Job, engines: RetimingEngines) -> RunResult:
     """Time one worker alone. If the global batch does not fit, it processes the workers' shares one after another."""
-    result = measure_run(job.run, job.options, job.preflight, engines, grid.traced)
+    result = measure_run(job.run, job.options, job.startup, engines, grid.traced)
     is_too_large = result.memory.shortage or "out of memory" in (result.error or "").lower()
     if not is_too_large or job.setup.is_own_baseline:
         return result
     batch = job.run.batch
     share = max(1, batch // max(run.workers for run in grid.runs if run.batch == batch))
-    result = measure_run(unchecked_copy(job.run, batch=share), job.options, job.preflight, engines, grid.traced)
+    result = measure_run(unchecked_copy(job.run, batch=share), job.options, job.startup, engines, grid.traced)
     result = result.with_setup(batch=batch)
     return result.with_timing(step_time=result.timing.step_time and result.timing.step_time * batch / share)
 
@@ -65,18 +65,18 @@ def failed_result(job: Job, error: str) -> RunResult:
     return try_to_save(RunResult(setup=job.setup, error=error), job.options, {})
 
 
-def _find_resume_point(grid: Grid, job: Job) -> Preflight:
+def _find_resume_point(grid: Grid, job: Job) -> Startup:
     options = job.options
-    preflight = job.preflight
+    startup = job.startup
     assert options.out is not None, "a resumed comparison has a folder"
     if (options.out / RUN_FILE).exists():
         try:
             read_run(options.out, require_checksum=True)
         except TaskError as error:
-            preflight = preflight.with_notes(f"{error}; it runs again")
+            startup = startup.with_notes(f"{error}; it runs again")
     if not options.checkpoint_every:
-        return preflight
-    return with_resume_point(preflight, options.out, earlier_run_folders(grid, job))
+        return startup
+    return with_resume_point(startup, options.out, earlier_run_folders(grid, job))
 
 
 def earlier_run_folders(grid: Grid, job: Job) -> list[Path]:

@@ -22,10 +22,10 @@ from geartrain.run.execute import (
     start_run,
 )
 from geartrain.run.options import RunOptions
-from geartrain.run.preflight import Preflight
 from geartrain.run.preparation import checkpoint_config, describe_run, prepare
 from geartrain.run.resume import describe_interruption
 from geartrain.run.run import unchecked_copy
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import collect_missing_dtypes
@@ -69,7 +69,7 @@ def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory)
 def measure_run(
     run: Run,
     options: RunOptions,
-    preflight: Preflight,
+    startup: Startup,
     engines: EngineFactory,
     traced: Workload | None,
     amend: Callable[[RunResult], RunResult] | None = None,
@@ -90,12 +90,12 @@ def measure_run(
     with closing(RunCallbacks(run, options, backend)) as callbacks:
         try:
             with launch.together(), report_user_errors(), collect_missing_dtypes() as dtype_notes:
-                result, logs = _measure(run, options, preflight, setup, backend, callbacks)
+                result, logs = _measure(run, options, startup, setup, backend, callbacks)
             result = result.replace(notes=(*result.notes, *dtype_notes))
         except GeartrainError as error:
             if launch.is_broken:
                 raise
-            result = RunResult(setup=setup, error=str(error), notes=preflight.notes)
+            result = RunResult(setup=setup, error=str(error), notes=startup.notes)
             logs = {}
         if amend is not None:
             result = amend(result)
@@ -105,7 +105,7 @@ def measure_run(
 def _measure(
     run: Run,
     options: RunOptions,
-    preflight: Preflight,
+    startup: Startup,
     setup: RunSetup,
     backend: ClusterBackend,
     callbacks: RunCallbacks,
@@ -114,14 +114,14 @@ def _measure(
     launch = current_launch(run.engine)
     engines = backend.engines
     workload = backend.workload
-    prepared = prepare(run, options, preflight, backend, _periodic_checkpoints(run, options, preflight))
+    prepared = prepare(run, options, startup, backend, _periodic_checkpoints(run, options, startup))
     trainer = prepared.trainer
     cost = None
     if workload is not None and CostModel.of(run.strategy).is_analytical:
         cost = CostModel.of(trainer.strategy).step_cost(
             workload, backend.placement, run.batch, formula_compute_model(run, engines)
         )
-    result = initial_result(setup, run, options, preflight, prepared)
+    result = initial_result(setup, run, options, startup, prepared)
     if result.chosen is not None:
         result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
         if not options.has_target:
@@ -135,7 +135,7 @@ def _measure(
 
     model_folder = options.out if options.keep_model else None
     record: RunRecord | None
-    with start_run(run, trainer, result, options, preflight, callbacks) as trainer:
+    with start_run(run, trainer, result, options, startup, callbacks) as trainer:
         try:
             record = run_ranks(run, trainer, backend, options, model_folder)
         except RunError as error:
@@ -152,7 +152,7 @@ def _measure(
 
     notes = [*callbacks.notes, *record.notes, *data_notes(record)]
     # A comparison resumes only with the same cluster and engine, so the earlier steps count for its times.
-    record, log_problems = merge_earlier_logs(record, preflight.start)
+    record, log_problems = merge_earlier_logs(record, startup.checkpoint)
     notes += log_problems
     result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
     result = _with_analytical_model(result, run, cost, backend.placement, engines)
@@ -163,17 +163,17 @@ def _measure(
         except RunError as error:
             result = result.replace(error=str(error))  # keep the measurements
     if run.cluster.events and not result.interrupted:
-        result = _with_fault_free_times(result, run, options, preflight, backend)
+        result = _with_fault_free_times(result, run, options, startup, backend)
     return result, logs
 
 
-def _periodic_checkpoints(run: Run, options: RunOptions, preflight: Preflight) -> CheckpointConfig | None:
+def _periodic_checkpoints(run: Run, options: RunOptions, startup: Startup) -> CheckpointConfig | None:
     """Return only the checkpoints that the user has asked for.
 
     A resumed comparison reads a finished run's result, so it needs no checkpoint of the end. Saving in the background
     would slow the timed steps.
     """
-    config = checkpoint_config(run, options, preflight)
+    config = checkpoint_config(run, options, startup)
     if config is None or not options.checkpoint_every:
         return None
     return replace(config, on_preemption=False, last_step=None, background=False)
@@ -237,13 +237,13 @@ def _with_analytical_model(
 
 
 def _with_fault_free_times(
-    result: RunResult, run: Run, options: RunOptions, preflight: Preflight, backend: ClusterBackend
+    result: RunResult, run: Run, options: RunOptions, startup: Startup, backend: ClusterBackend
 ) -> RunResult:
     """Repeat the run without the cluster's injected faults, and add its times to `result`."""
     healthy = measure_run(
         unchecked_copy(run, cluster=run.cluster.without_faults()),
         replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False, log_to=()),
-        replace(preflight, start=None),
+        replace(startup, checkpoint=None),
         backend.engines,
         backend.workload,
     )

@@ -78,8 +78,8 @@ class ConformanceSuite:
         seed: Seed of the weights and the data.
         tolerance: Relative and absolute tolerance for each element; 0 demands equal bits. If None, it is measured; see
             `ReferenceRun`. Resumed runs must always have equal bits.
-        is_trial: Make no further runs to find the step and the cause of a difference. Compare with a plain loop without
-            the learning-rate schedule, whose warm-up would leave a few steps without effect.
+        is_preflight: Make no further runs to find the step and the cause of a difference. Compare with a plain loop
+            without the learning-rate schedule, whose warm-up would leave a few steps without effect.
     """
 
     task: Task
@@ -89,7 +89,7 @@ class ConformanceSuite:
     steps: int
     seed: int = 0
     tolerance: float | None = None
-    is_trial: bool = False
+    is_preflight: bool = False
     _reference_runs: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
@@ -137,10 +137,10 @@ class ConformanceSuite:
     def check_matches_single_process(self, strategy: Strategy) -> CheckOutcome:
         """Compare a strategy's trained weights with those of single-process training on the global batch.
 
-        Strategies that do not claim to match single-process training run on one worker, except in a trial.
+        Strategies that do not claim to match single-process training run on one worker, unless `is_preflight`.
         """
         check_task_kind(strategy, self.task)
-        if strategy.effect == "exact" or self.is_trial:
+        if strategy.effect == "exact" or self.is_preflight:
             workers = self.workers
         elif Claims.of(strategy).matches_single_process and _supports_one_worker(strategy):
             workers = 1
@@ -151,7 +151,7 @@ class ConformanceSuite:
             partial(self._trained_weights, strategy, workers),
             self._plain_weights,
         )
-        if self.is_trial:
+        if self.is_preflight:
             return outcome
         return _add_advice_on_mismatch(outcome, lambda: self._likely_mismatch_cause(strategy, workers))
 
@@ -297,7 +297,7 @@ class ConformanceSuite:
 
     def _searched(self, start: int, stop: int) -> range:
         """Return the steps among which to look for the first difference."""
-        return range(stop - 1 if self.is_trial else start, stop)
+        return range(stop - 1 if self.is_preflight else start, stop)
 
     def _plain_weights(self, steps: int) -> Weights:
         if self.tolerance is None:
@@ -326,8 +326,8 @@ class ConformanceSuite:
             batch=self.batch,
             seed=self.seed,
             checkpoints=checkpoints,
-            # A trial asks about the run's result. In a check, the mean would hide replicas that drift or never talk.
-            averages_replicas=self.is_trial,
+            # The preflight check tests the run's result. Elsewhere, the mean would hide replicas that drift apart.
+            averages_replicas=self.is_preflight,
         )
         trainer.check(workers, self.seed)
         task.weights = {}  # the task is reused, and a run that stops early must not leave earlier weights
@@ -350,7 +350,9 @@ class ConformanceSuite:
 
     @cached_property
     def _deterministic_task(self) -> WeightCaptureTask:
-        return WeightCaptureTask(self.task, has_schedule=not self.is_trial).without_randomness(self.batch, self.workers)
+        return WeightCaptureTask(self.task, has_schedule=not self.is_preflight).without_randomness(
+            self.batch, self.workers
+        )
 
     @cached_property
     def _has_unavoidable_randomness(self) -> bool:

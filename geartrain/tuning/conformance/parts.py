@@ -170,7 +170,7 @@ def _outer_optimizer_problems(create_optimizer: OptimizerFactory) -> Iterator[st
     resumed = new_fragment()
     resumed.load_shared_state_dict(copy.deepcopy(fragment.shared_state_dict()))
     if not torch.equal(take_steps(resumed, range(3, 5)), take_steps(fragment, range(3, 5))):
-        yield "it goes on differently after a resume; state_dict() must have all that changes, also a step count"
+        yield "it continues differently after a resume; state_dict() must have all that changes, also a step count"
 
     unmoved = new_fragment()
     unmoved.outer_step()

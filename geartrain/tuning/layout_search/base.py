@@ -51,6 +51,7 @@ class LayoutSearch(CostBasedChoice, PrecisionOptions, Strategy):
 
     on_resize = "parts"
     attach_unsupported_reason = Parallel.attach_unsupported_reason
+    splits_model = True
 
     memory_limit: Size | None = None
     num_microbatches: Count | None = None

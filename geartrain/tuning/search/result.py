@@ -144,7 +144,7 @@ class SearchResult(Result):
         grid = self.comparison.grid
         job = next(job for job in grid.jobs if not job.is_baseline and job.setup == entry.runs[0].setup)
         backend = ClusterBackend(job.run, job.options, grid.engines, grid.traced)
-        prepared = prepare(job.run, job.options, grid.preflight, backend, None)
+        prepared = prepare(job.run, job.options, grid.startup, backend, None)
         return prepared.trainer, backend.placement
 
     def _flags_by_node(self) -> list[str]:
@@ -222,7 +222,7 @@ class SearchResult(Result):
     def warnings(self) -> list[str]:
         """Return what could change the answer."""
         grid = self.comparison.grid
-        warnings = [*grid.preflight.warnings, *self.comparison.write_errors]
+        warnings = [*grid.startup.warnings, *self.comparison.write_errors]
         if not self.comparison.interrupted:
             warnings += self.comparison.failure_messages()
         for entry in self.entries:

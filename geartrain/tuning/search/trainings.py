@@ -169,7 +169,7 @@ class Trainings:
         heat = _Heat(
             runs=[job.run for job in jobs],
             options=self.options,
-            preflight=self._grid.preflight,
+            startup=self._grid.startup,
             traced=self._grid.traced,
             engines=self._grid.engines,
             processes=min(self._grid.processes, len(jobs)),
@@ -228,4 +228,4 @@ class Trainings:
         else:
             options = replace(options, out=None, resume=False)
         setup = describe_compared_run(run, options, self._grid.engines)
-        return _CandidateJob(run, options, self._grid.preflight, setup, candidate=candidate)
+        return _CandidateJob(run, options, self._grid.startup, setup, candidate=candidate)

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.extended
 
 @pytest.fixture(autouse=True)
 def no_trial(monkeypatch):
-    monkeypatch.setattr("geartrain.tuning.conformance.trial.TaskTrial.findings", lambda self: [])
+    monkeypatch.setattr("geartrain.tuning.conformance.preflight.PreflightCheck.findings", lambda self: [])
 
 
 def train(strategy, cluster, steps=16, task=None, **options):

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from geartrain.run.options import RunOptions
-from geartrain.run.preflight import Preflight
+from geartrain.run.startup import Startup
 from geartrain.simulator.cluster import ServicePlacement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
@@ -171,7 +171,7 @@ def grid(
     result = Grid(
         runs=runs,
         options=options,
-        preflight=Preflight(),
+        startup=Startup(),
         traced=WORKLOAD,
         engines=engines,
         **{"baseline": FakeTimedStrategy(comm=0.0), **grid_values},

@@ -101,6 +101,7 @@ class CachedGear(Strategy):
     needs_dense_gradients = True
     optimizer_split_granularity = "tensor"
     attach_unsupported_reason = "each worker trains only the encoder or the head, but a training loop trains both"
+    splits_model = True
 
     ttl: Count = 50
     accumulate: Count | None = 8

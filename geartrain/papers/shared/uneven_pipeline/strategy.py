@@ -22,6 +22,7 @@ class UnevenPipelineStrategy(Strategy):
 
     requirements = Requirements(sequential_model=True, uneven_replicas=True)
     attach_unsupported_reason = "each worker holds only one stage, but a training loop calls the whole model"
+    splits_model = True
 
     @abstractmethod
     def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:

@@ -1,6 +1,6 @@
-"""Finds out whether the hosts of a launch share their output folder, and if not, gives each a checkpoint to resume.
+"""Finds out whether the nodes of a launch share their output folder, and if not, gives each a checkpoint to resume.
 
-See `geartrain.training.checkpoint.disks` for what each host saves.
+See `geartrain.training.checkpoint.disks` for what each node saves.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import validate_data
 from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
 from geartrain.common.storage import is_remote
-from geartrain.run.preflight import Preflight
 from geartrain.run.resume import CHECKPOINT_DIR, HISTORY_FILE
+from geartrain.run.startup import Startup
 from geartrain.runtime.launch.launch import LaunchedJob
 from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks
@@ -71,7 +71,7 @@ def _find_first_visible(launch: LaunchedJob, out: Path, token: str, writers: Seq
         return launch.all_gather(next((rank for rank, marker in markers.items() if marker.exists()), None))
 
 
-def share_newest_checkpoint(launch: LaunchedJob, disks: Disks, out: Path, own: Preflight) -> Preflight:
+def share_newest_checkpoint(launch: LaunchedJob, disks: Disks, out: Path, own: Startup) -> Startup:
     """Bring the newest checkpoint of any disk to all of them, and return this process's point to resume from.
 
     If the disks have the state of every worker between them, each gets that of its own workers, and the run resumes
@@ -81,10 +81,10 @@ def share_newest_checkpoint(launch: LaunchedJob, disks: Disks, out: Path, own: P
         own: On the leader of a disk, what it has found there.
     """
     found = launch.all_gather(own)
-    notes = [f"on the host of rank {rank}: {note}" for rank, each in enumerate(found) for note in each.notes]
-    starts = {rank: each.start for rank, each in enumerate(found) if each.start is not None}
+    notes = [f"on the node of rank {rank}: {note}" for rank, each in enumerate(found) for note in each.notes]
+    starts = {rank: each.checkpoint for rank, each in enumerate(found) if each.checkpoint is not None}
     if not starts:
-        return Preflight(notes=tuple(notes))
+        return Startup(notes=tuple(notes))
     newest = max(starts.values(), key=lambda start: (start.step, start.resume_count, -start.ranks[0]))
     parts = {}
     for rank, start in starts.items():
@@ -102,16 +102,16 @@ def share_newest_checkpoint(launch: LaunchedJob, disks: Disks, out: Path, own: P
             sources[leader] = holders[ranks]
     if newest.workers_on_all_disks and not is_complete:
         notes.append(
-            f"not every worker's state of step {newest.step} was found, so all continue from that on the host of "
+            f"not every worker's state of step {newest.step} was found, so all continue from that on the node of "
             f"rank {holders[tuple(newest.ranks)]}"
         )
     _copy_checkpoints(launch, out / CHECKPOINT_DIR, newest.step, sources, with_logs=True)
     start = read_checkpoint_metadata(checkpoint_path(out / CHECKPOINT_DIR, newest.step))
-    return Preflight(start=start, resumes_own_state=is_complete, notes=tuple(notes))
+    return Startup(checkpoint=start, resumes_own_state=is_complete, notes=tuple(notes))
 
 
 def share_best_checkpoint(launch: LaunchedJob, disks: Disks, out: Path, retention: Retention) -> None:
-    """Copy the best checkpoint to the disks that lack it. The first process, which exports it, may be on a new host."""
+    """Copy the best checkpoint to the disks that lack it. The first process, which exports it, may be on a new node."""
     folder = out / CHECKPOINT_DIR
     found = launch.all_gather(retention.find_best(folder) if disks.is_leader(launch.rank) else None)
     candidates = {rank: each for rank, each in enumerate(found) if each is not None}
@@ -126,7 +126,7 @@ def share_best_checkpoint(launch: LaunchedJob, disks: Disks, out: Path, retentio
 
 @dataclass(frozen=True)
 class _FileList:
-    """The checksums of the files that a host offers. Their names are validated, since they come from the network."""
+    """The checksums of the files that a node offers. Their names are validated, since they come from the network."""
 
     state: Checksums
     logs: Checksums
@@ -138,19 +138,19 @@ def _copy_checkpoints(
     """Give each rank in `sources` the checkpoint of `step` that its source has. All processes must call this."""
     checkpoint = checkpoint_path(folder, step)
     prefix = launch.new_prefix()
-    # A copy replaces the checkpoint only once all are complete, because two hosts may be swapping theirs.
+    # A copy replaces the checkpoint only once all are complete, because two nodes may be swapping theirs.
     with ExitStack() as stack, launch.together(has_deadline=False):
         for target, source in sources.items():
             channel = f"{prefix}/to-{target}"
             if launch.rank == source:
                 _send_checkpoint(launch, channel, checkpoint, with_logs=with_logs)
             elif launch.rank == target:
-                logger.info("Copying the checkpoint of step %d from the host of rank %d", step, source)
+                logger.info("Copying the checkpoint of step %d from the node of rank %d", step, source)
                 make_folder(folder)
                 staging = stack.enter_context(atomic_output_folder(checkpoint))
                 _receive_checkpoint(launch, channel, checkpoint, staging)
     with launch.together(has_deadline=False):
-        pass  # the other ranks of a host read the copy next
+        pass  # the other ranks of a node read the copy next
 
 
 def _send_checkpoint(launch: LaunchedJob, channel: str, checkpoint: Path, *, with_logs: bool) -> None:
@@ -172,7 +172,7 @@ def _send_checkpoint(launch: LaunchedJob, channel: str, checkpoint: Path, *, wit
 def _receive_checkpoint(launch: LaunchedJob, channel: str, checkpoint: Path, staging: Path) -> None:
     message = decode_message(launch.receive(f"{channel}/offer"))
     offer = validate_data(_FileList, message, "the message", "list of files", ConfigurationError)
-    # Under ddp, the weights and the optimizer are the same on all hosts, although their files have other names.
+    # Under ddp, the weights and the optimizer are the same on all nodes, although their files have other names.
     at_hand = {file_checksum(path): path for path in checkpoint.glob("*.distcp")}
     needed = [name for name, checksum in offer.state.items() if checksum not in at_hand]
     logs = [name for name, checksum in offer.logs.items() if file_checksum(checkpoint.parent / name) != checksum]

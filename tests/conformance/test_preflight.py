@@ -1,4 +1,4 @@
-"""The trial before a training warns exactly if a split or a resume changes the result, and never harms the run."""
+"""The preflight check warns exactly if a split or a resume changes the result, and never harms the run."""
 
 import mmap
 import os
@@ -15,11 +15,11 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.tuning.conformance import trial
+from geartrain.tuning.conformance import preflight
 
-pytestmark = pytest.mark.trial
+pytestmark = pytest.mark.preflight
 
-train = partial(gt.train, workers=2, batch=16, steps=4, engine="simulated", cluster="ethernet-10g")
+train = partial(gt.train, strategy="zero1", workers=2, batch=16, steps=4, engine="simulated", cluster="ethernet-10g")
 DATA = TensorDataset(*torch.randn(2, 64, 4, generator=torch.Generator().manual_seed(0)))
 CLASS_WEIGHTS = torch.tensor([1.0, 5.0, 0.2, 2.0])
 
@@ -132,7 +132,7 @@ def test_warns_exactly_if_two_workers_differ_from_one(changes, differs):
     assert (len(one.notes), len(two.notes), len(two.warnings)) == (0, differs, differs)
 
 
-@pytest.mark.parametrize(("strategy", "workers"), [("single:num_microbatches=2", 1), ("local_sgd:period=2", 2)])
+@pytest.mark.parametrize(("strategy", "workers"), [("fsdp:num_microbatches=2", 1), ("async_sgd", 2)])
 def test_microbatches_and_inexact_strategies_split_a_batch_too(strategy, workers):
     assert len(train(make_task(padded), strategy=strategy, workers=workers).warnings) == 1
 
@@ -147,6 +147,14 @@ def test_dropout_hides_nothing_that_other_modules_do_in_training(layer, num_warn
 def test_batch_norm_is_suspected_only_if_it_sees_a_part_of_the_batch(is_synced):
     (warning,) = train(make_task(contrastive, with_batch_norm, sync_batch_norm=is_synced)).warnings
     assert ("sync_batch_norm" in warning) != is_synced
+
+
+@pytest.mark.parametrize(
+    ("strategy", "is_checked"),
+    [("ddp", False), ("diloco:period=2", False), ("fsdp", True), ("parameter_server", True)],
+)
+def test_only_strategies_that_split_the_model_or_the_optimizer_are_checked(strategy, is_checked):
+    assert len(train(make_task(padded), strategy=strategy).warnings) == is_checked
 
 
 def test_a_long_warm_up_hides_nothing():
@@ -167,7 +175,7 @@ def test_lost_state_is_noted_at_the_start_and_a_warning_after_resuming(model, di
 def test_resuming_does_not_repeat_what_the_first_step_saved(tmp_path):
     probe = "from geartrain.runtime.launch.landlock import restrict_writes; restrict_writes([])"
     if subprocess.run([sys.executable, "-c", probe], check=False, capture_output=True).returncode:
-        pytest.skip("no sandbox works here, so the trial can write")
+        pytest.skip("no sandbox works here, so the check can write")
 
     def save(model, step):
         if step % 4 == 0:
@@ -200,26 +208,26 @@ def allocate():
         (lambda: None, "_MAX_PARAMETERS", 1),
     ],
 )
-def test_a_trial_that_cannot_finish_leaves_a_note_and_the_same_model(fault, limit, value, monkeypatch, capfd):
-    monkeypatch.setattr(trial, "_MAX_SECONDS", 1000)
-    monkeypatch.setattr(trial, limit, value)
+def test_a_check_that_cannot_finish_leaves_a_note_and_the_same_model(fault, limit, value, monkeypatch, capfd):
+    monkeypatch.setattr(preflight, "_MAX_SECONDS", 1000)
+    monkeypatch.setattr(preflight, limit, value)
     parent = os.getpid()
 
     def loss(model, batch):
         if os.getpid() != parent:
-            print("from the trial", flush=True)
+            print("from the check", flush=True)
             fault()
         return regression(model, batch)
 
     result = train(make_task(loss))
     assert (len(result.notes), result.warnings) == (1, ())
-    assert "from the trial" not in capfd.readouterr().out
+    assert "from the check" not in capfd.readouterr().out
     torch.testing.assert_close(flat_state(result), flat_state(train(make_task(), workers=1)))
 
 
 @pytest.mark.extended
-def test_a_host_with_a_gpu_runs_the_trial_in_a_new_interpreter(monkeypatch):
-    monkeypatch.setattr(trial, "can_use_torch_after_fork", lambda: False)
-    monkeypatch.setattr(trial, "available_memory_bytes", lambda: 2**40)
-    monkeypatch.setattr(trial, "_MAX_CPU_SECONDS", 100)
+def test_a_node_with_a_gpu_runs_the_check_in_a_new_interpreter(monkeypatch):
+    monkeypatch.setattr(preflight, "can_use_torch_after_fork", lambda: False)
+    monkeypatch.setattr(preflight, "available_memory_bytes", lambda: 2**40)
+    monkeypatch.setattr(preflight, "_MAX_CPU_SECONDS", 100)
     assert len(train(make_task(padded)).warnings) == 1

@@ -1,4 +1,4 @@
-"""Measures real hosts and their links, and describes them as a cluster for the strategies' cost models."""
+"""Measures real nodes and their links, and describes them as a cluster for the strategies' cost models."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LOOPBACK = MeasuredLink(latency=20e-6, bandwidth=2.5e9)
 """Stands for links within a machine that were not measured."""
 
 _WIDE_AREA = MeasuredLink(latency=0.01, bandwidth=100e6 / 8)
-"""Assumed by a host that starts a quorum alone, and so has no link to measure yet."""
+"""Assumed by a node that starts a quorum alone, and so has no link to measure yet."""
 
 _TYPICAL_GPU = "a100-sxm4-80gb"
 """Gives the ratio of a codec's time to a step's, which hardly depends on the model of GPU."""
@@ -38,16 +38,16 @@ _DTYPE_NAMES = {torch.float16: "fp16", torch.bfloat16: "bf16", torch.float64: "f
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hosts:
+class Hardware:
     """What is known of the machines. It is equal on all of them, and so is the choice that follows from it.
 
     Attributes:
-        nodes: The host of each worker.
+        nodes: The node of each worker.
         step_times: Each worker's seconds for forward and backward, or None if they were not measured.
         samples: The mean number of samples in that time.
         memory: Bytes of the smallest device.
         has_gpus: Whether all workers compute on GPUs.
-        network, within_host: The slowest links between hosts and within one, or None if none was measured.
+        network, within_node: The slowest links between nodes and within one, or None if none was measured.
     """
 
     nodes: tuple[int, ...]
@@ -56,7 +56,7 @@ class Hosts:
     memory: int
     has_gpus: bool
     network: MeasuredLink | None = None
-    within_host: MeasuredLink | None = None
+    within_node: MeasuredLink | None = None
 
     @property
     def device(self) -> Device:
@@ -65,23 +65,23 @@ class Hosts:
         return device.model_copy(update={"memory": max(1, self.memory)})
 
     def cluster(self) -> Cluster:
-        """Return the hosts on one switch, each with the slowest link."""
+        """Return the nodes on one switch, each with the slowest link."""
         device = self.device
         groups = []
         for node, count in sorted(Counter(self.nodes).items()):
-            groups.append(NodeGroup(name=f"host{node}", count=1, device=device, devices_per_node=count))
-        topology = Star(link=_link_spec(self.network or LOOPBACK), intra_node=_link_spec(self.within_host or LOOPBACK))
+            groups.append(NodeGroup(name=f"node{node}", count=1, device=device, devices_per_node=count))
+        topology = Star(link=_link_spec(self.network or LOOPBACK), intra_node=_link_spec(self.within_node or LOOPBACK))
         return Cluster(name="measured", source="measured", nodes=tuple(groups), topology=topology)
 
     def describe(self) -> str:
-        """Return what was measured, as in "19 Mbit/s and 1 ms between 2 hosts; they compute a step in ..."."""
-        num_hosts = len(set(self.nodes))
-        link = self.network or self.within_host
+        """Return what was measured, as in "19 Mbit/s and 1 ms between 2 nodes; they compute a step in ..."."""
+        num_nodes = len(set(self.nodes))
+        link = self.network or self.within_node
         parts = []
         if link == _WIDE_AREA:
-            parts.append(f"no other host has started, so a link of {_describe_link(link)} is assumed")
+            parts.append(f"no other node has started, so a link of {_describe_link(link)} is assumed")
         elif link is not None:
-            ends = f"{num_hosts} hosts" if self.network else f"{len(self.nodes)} workers"
+            ends = f"{num_nodes} nodes" if self.network else f"{len(self.nodes)} workers"
             parts.append(f"{_describe_link(link)} between {ends}")
         if self.step_times is not None:
             seconds = _slowest_by_node(self.nodes, self.step_times)
@@ -109,7 +109,7 @@ def _slowest_by_node(nodes: Sequence[int], seconds: Sequence[float]) -> dict[int
 # --- measuring ---
 
 
-def measure_hosts(ctx: Context, members: Members, step_time: float | None, samples: int, memory: int) -> Hosts:
+def measure_hardware(ctx: Context, members: Members, step_time: float | None, samples: int, memory: int) -> Hardware:
     """Measure the links between the members, and gather what each knows of itself. All call this at the same point.
 
     Args:
@@ -121,33 +121,33 @@ def measure_hosts(ctx: Context, members: Members, step_time: float | None, sampl
         ranks_by_node.setdefault(node, []).append(rank)
     network = _slowest_link(ctx, members, _rounds_of_ring([ranks[0] for ranks in ranks_by_node.values()]))
     neighbors = [(ranks[0], ranks[-1]) for ranks in ranks_by_node.values() if len(ranks) > 1]
-    within_host = _slowest_link(ctx, members, [neighbors] if neighbors else [])
+    within_node = _slowest_link(ctx, members, [neighbors] if neighbors else [])
 
     own = [step_time or 0.0, samples, memory, ctx.device.type == "cuda"]
     seconds, all_samples, memories, has_gpus = zip(*_gather(ctx, members, own), strict=True)
-    return Hosts(
+    return Hardware(
         nodes=members.nodes,
         step_times=seconds if all(seconds) else None,
         samples=sum(all_samples) / len(all_samples),
         memory=int(min(memories)),
         has_gpus=all(has_gpus),
         network=network,
-        within_host=within_host,
+        within_node=within_node,
     )
 
 
-def with_future_host(hosts: Hosts) -> Hosts:
-    """Return the hosts of a quorum. If there is only one, add another like it, behind a wide-area link."""
-    if hosts.network is not None:
-        return hosts
-    return Hosts(
-        nodes=(*hosts.nodes, *[1] * len(hosts.nodes)),
-        step_times=None if hosts.step_times is None else 2 * hosts.step_times,
-        samples=hosts.samples,
-        memory=hosts.memory,
-        has_gpus=hosts.has_gpus,
+def with_future_node(hardware: Hardware) -> Hardware:
+    """Return the nodes of a quorum. If there is only one, add another like it, behind a wide-area link."""
+    if hardware.network is not None:
+        return hardware
+    return Hardware(
+        nodes=(*hardware.nodes, *[1] * len(hardware.nodes)),
+        step_times=None if hardware.step_times is None else 2 * hardware.step_times,
+        samples=hardware.samples,
+        memory=hardware.memory,
+        has_gpus=hardware.has_gpus,
         network=_WIDE_AREA,
-        within_host=hosts.within_host,
+        within_node=hardware.within_node,
     )
 
 
@@ -188,18 +188,18 @@ def _gather(ctx: Context, members: Members, values: Sequence[float]) -> list[lis
 # --- from measurements to the inputs of a cost model ---
 
 
-def with_step_times(cluster: Cluster, hosts: Hosts, workload: Workload, compute_model: ComputeModel) -> Placement:
+def with_step_times(cluster: Cluster, hardware: Hardware, workload: Workload, compute_model: ComputeModel) -> Placement:
     """Place the workers on `cluster`, at the speeds for which the cost models give the measured step times."""
-    placement = Placement(cluster, len(hosts.nodes))
-    if hosts.step_times is None:
+    placement = Placement(cluster, len(hardware.nodes))
+    if hardware.step_times is None:
         return placement
     speeds = []
-    for node, seconds in _slowest_by_node(hosts.nodes, hosts.step_times).items():
+    for node, seconds in _slowest_by_node(hardware.nodes, hardware.step_times).items():
         device = cluster.node(node)[0].device
-        predicted = step_times(workload, device, hosts.samples, compute_model)
+        predicted = step_times(workload, device, hardware.samples, compute_model)
         speeds.append(NodeOverride(node=node, speed=(predicted.total - predicted.update) / seconds))
     overrides = cluster.overrides.model_copy(update={"nodes": tuple(speeds)})
-    return Placement(cluster.model_copy(update={"overrides": overrides, "measured": None}), len(hosts.nodes))
+    return Placement(cluster.model_copy(update={"overrides": overrides, "measured": None}), len(hardware.nodes))
 
 
 def untraced_workload(model: nn.Module, device: Device, seconds_per_sample: float) -> Workload:

@@ -1,4 +1,4 @@
-"""The program of each host in test_host_disks.py. One launch runs many trainings, since starting it is slow."""
+"""The program of each host in test_node_disks.py. One launch runs many trainings, since starting it is slow."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`Preflight`: what was found out about a run before it starts."""
+"""`Startup`: what was found out about a run before it starts."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from geartrain.training.checkpoint.files import CheckpointMetadata
 
 
 @dataclass(frozen=True, kw_only=True)
-class Preflight:
-    """The results of trying out a run's task and of looking into its folder.
+class Startup:
+    """The results of validating a run's task and of inspecting its output folder.
 
     Attributes:
-        start: The checkpoint to resume from; see `with_resume_point`.
+        checkpoint: The checkpoint to resume from; see `with_resume_point`.
         resumes_own_state: See `CheckpointConfig`.
         disks: Which processes of the launch see the same output folder.
         notes: What to show before the run, and to keep with its result.
@@ -21,13 +21,13 @@ class Preflight:
         config_file: The text of the config file that repeats the training, if one is saved.
     """
 
-    start: CheckpointMetadata | None = None
+    checkpoint: CheckpointMetadata | None = None
     resumes_own_state: bool = False
     disks: Disks = SHARED_DISK
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     config_file: str | None = None
 
-    def with_notes(self, *notes: str) -> Preflight:
+    def with_notes(self, *notes: str) -> Startup:
         """Return a copy with further notes."""
         return replace(self, notes=(*self.notes, *notes))

@@ -16,7 +16,7 @@ from tests.runtime.launch.launching import ROOT, free_port
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
-PROGRAM = Path(__file__).with_name("own_disk_hosts.py")
+PROGRAM = Path(__file__).with_name("own_disk_nodes.py")
 
 
 def launch(folder, scenario, num_hosts=2):

@@ -6,22 +6,22 @@ from benchmarks.common.tasks import cpu_cluster
 from geartrain.simulator.calibration import p2p_benchmark
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.core.membership import Members
-from geartrain.tuning.auto.hosts import measure_hosts
+from geartrain.tuning.auto.hardware import measure_hardware
 
 
 def measure(ctx):
-    hosts = measure_hosts(ctx, Members(group=ctx.workers, nodes=ctx.nodes), 1.0 + ctx.rank, 4, 1000 - ctx.rank)
-    return hosts, ctx.clock.now()
+    hardware = measure_hardware(ctx, Members(group=ctx.workers, nodes=ctx.nodes), 1.0 + ctx.rank, 4, 1000 - ctx.rank)
+    return hardware, ctx.clock.now()
 
 
 def test_all_find_the_slowest_link_in_seconds():
     overrides = {"links": [{"node": "machine-2", "direction": "up", "bandwidth": "1 Mbit/s"}]}
     cluster = cpu_cluster(1, "10 Mbit/s", "2 ms", overrides=overrides)
     results = SimulatedEngine().run(measure, cluster, workers=3).results
-    ((hosts, _),) = {(hosts, None) for hosts, _ in results}
-    assert hosts.network.bandwidth == pytest.approx(1e6 / 8, rel=0.02)
-    assert hosts.network.latency == pytest.approx(0.002, rel=0.05)
-    assert (hosts.step_times, hosts.memory, hosts.within_host) == ((1.0, 2.0, 3.0), 998, None)
+    ((hardware, _),) = {(hardware, None) for hardware, _ in results}
+    assert hardware.network.bandwidth == pytest.approx(1e6 / 8, rel=0.02)
+    assert hardware.network.latency == pytest.approx(0.002, rel=0.05)
+    assert (hardware.step_times, hardware.memory, hardware.within_node) == ((1.0, 2.0, 3.0), 998, None)
     assert max(seconds for _, seconds in results) < 3
 
 

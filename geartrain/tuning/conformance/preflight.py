@@ -1,4 +1,4 @@
-"""Two of the checks of `geartrain.check_strategies`, which `train` runs for a few steps before it starts.
+"""The preflight check: two checks of `geartrain.check_strategies`, which `train` runs for a few steps first.
 
 They run in a child process, so that they cannot change the task's variables, or fail or hang the training.
 """
@@ -43,13 +43,13 @@ _POLL_SECONDS = 0.05
 _TOO_SLOW = "that takes more than a few seconds"
 _TOO_LARGE = "that takes too much memory"
 
-SPLIT_WARNING = "the result depends on how a batch is split: in a short trial, {} differed from a plain loop. {}"
+SPLIT_WARNING = "the result depends on how a batch is split: in the preflight check, {} differed from a plain loop. {}"
 RESUME_WARNING = (
-    "resuming changes the result: in a short trial, {} differed from an uninterrupted run. Keep all that training "
-    "changes in a buffer or in the optimizer's state"
+    "resuming changes the result: in the preflight check, {} differed from an uninterrupted run. Keep all state "
+    "that training changes in a buffer or in the optimizer's state"
 )
 UNREPEATABLE_WARNING = (
-    "two equal trials gave different weights, so the task has unseeded randomness or state outside its model. "
+    "two identical runs gave different weights, so the task has unseeded randomness or state outside its model. "
     "Checkpoints lose such state, and simulated workers share it; keep it in the model"
 )
 NOT_CHECKED_NOTE = "{} not checked, since {}; see `geartrain check`"
@@ -57,7 +57,7 @@ NOT_CHECKED_NOTE = "{} not checked, since {}; see `geartrain check`"
 
 def preflight_check(run: BaseRun, options: RunOptions, is_resumed: bool) -> list[Finding]:
     """Return the findings for a run that is about to start. `train` calls this through an entry point."""
-    check = TaskTrial(
+    check = PreflightCheck(
         task=run.training_task(),
         run=with_cluster(run),
         seed=options.seed,
@@ -67,12 +67,12 @@ def preflight_check(run: BaseRun, options: RunOptions, is_resumed: bool) -> list
     return check.findings()
 
 
-class _TrialStoppedError(Exception):
+class _CheckStoppedError(Exception):
     """The message completes `NOT_CHECKED_NOTE`."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class TaskTrial:
+class PreflightCheck:
     """Measures whether splitting a batch and resuming change what `task` learns, as far as `run` does either.
 
     Attributes:
@@ -97,7 +97,7 @@ class TaskTrial:
                 if finding is not None and finding not in findings:
                     findings.append(finding)
         except Exception as error:  # even a task that cannot leave this process may train
-            reason = str(error) if isinstance(error, _TrialStoppedError) else "the trial's process failed"
+            reason = str(error) if isinstance(error, _CheckStoppedError) else "the preflight check's process failed"
             findings.append(Finding(NOT_CHECKED_NOTE.format(" and ".join(pending), reason)))
         return findings
 
@@ -110,17 +110,17 @@ class TaskTrial:
         return checks
 
     def _run_in_child(self) -> Iterator[Finding | None]:
-        """Yield the result of each check. Raises `_TrialStoppedError` if they cost too much."""
+        """Yield the result of each check. Raises `_CheckStoppedError` if they cost too much."""
         if sum(parameter.numel() for parameter in build_meta_model(self.task).parameters()) > _MAX_PARAMETERS:
-            raise _TrialStoppedError(_TOO_SLOW)
+            raise _CheckStoppedError(_TOO_SLOW)
         spare_bytes = (available_memory_bytes() or psutil.virtual_memory().available) // 4
         reader, writer = Pipe(duplex=False)
-        with reader, writer, tempfile.TemporaryDirectory(prefix="geartrain-trial-") as folder:
+        with reader, writer, tempfile.TemporaryDirectory(prefix="geartrain-preflight-") as folder:
             main = partial(self._child_main, folder)
             if can_use_torch_after_fork():
                 child = ChildProcess("fork", main, writer)
             elif psutil.Process().memory_info().rss > spare_bytes:  # a new interpreter gets a copy of the data
-                raise _TrialStoppedError(_TOO_LARGE)
+                raise _CheckStoppedError(_TOO_LARGE)
             else:
                 child = spawn_without_gpus(main, writer)
             try:
@@ -131,15 +131,15 @@ class TaskTrial:
     def _receive(self, reader: Connection, child: psutil.Process, spare_bytes: int) -> Iterator[Finding | None]:
         deadline = time.monotonic() + _MAX_SECONDS
         if not reader.poll(_MAX_SECONDS):
-            raise _TrialStoppedError(_TOO_SLOW)
+            raise _CheckStoppedError(_TOO_SLOW)
         start_seconds, start_bytes = reader.recv()  # a new interpreter's imports do not count
         for _ in self._checks():
             while not reader.poll(_POLL_SECONDS):
                 seconds, nbytes = _usage(child)
                 if seconds - start_seconds > _MAX_CPU_SECONDS or time.monotonic() > deadline:
-                    raise _TrialStoppedError(_TOO_SLOW)
+                    raise _CheckStoppedError(_TOO_SLOW)
                 if nbytes - start_bytes > spare_bytes:
-                    raise _TrialStoppedError(_TOO_LARGE)
+                    raise _CheckStoppedError(_TOO_LARGE)
             yield reader.recv()
 
     def _child_main(self, folder: str, writer: Connection) -> None:
@@ -159,7 +159,7 @@ class TaskTrial:
                     finding = self._run_check(check)
                 except Exception as error:
                     cause = error.__cause__ or error
-                    reason = f"a read-only trial on the CPU raised {type(cause).__name__}"
+                    reason = f"a read-only run on the CPU raised {type(cause).__name__}"
                     if lines := safe_str(cause).splitlines():
                         reason += f" ({lines[0]})"
                     finding = Finding(NOT_CHECKED_NOTE.format(check, reason))
@@ -175,7 +175,7 @@ class TaskTrial:
             batch=min(run.batch, 2 * BATCH_PER_WORKER),
             steps=_STEPS,
             seed=self.seed,
-            is_trial=True,
+            is_preflight=True,
         )
         if check == "resume":
             suite = replace(suite, workers=1)
