@@ -5,12 +5,7 @@ order in which their kernels add: the last digits of a float32 result are those 
 claimed only between two runs on the same machine.
 """
 
-import itertools
 import re
-from collections.abc import Sequence
-from pathlib import Path
-
-import pytest
 
 ROUNDING_RTOL = 1e-4
 """Relative drift allowed in a float32 loss over a few dozen steps. Two CPUs differed by 5e-7."""
@@ -27,32 +22,6 @@ def same_line(found: str, expected: str, *, rtol: float, atol: float = 0.0) -> b
     )
 
 
-def assert_same_lines(found: Sequence[str], expected: Sequence[str], *, rtol: float, atol: float = 0.0) -> None:
-    """Fail with all lines that differ, see `same_line`."""
-    differ = [
-        f"printed:  {mine}\nexpected: {other}"
-        for mine, other in itertools.zip_longest(found, expected)
-        if mine is None or other is None or not same_line(mine, other, rtol=rtol, atol=atol)
-    ]
-    if differ:
-        pytest.fail(f"more than {rtol:g} of a number, or a word, differs:\n" + "\n".join(differ), pytrace=False)
-
-
-def without_speed(lines: Sequence[str]) -> list[str]:
-    """Return `lines` without the throughput lines."""
-    return [line for line in lines if "steps/s" not in line]
-
-
 def unwrapped(text: str) -> str:
     """Return `text` on one line with single spaces, to find a phrase wherever the output was wrapped."""
     return " ".join(text.replace("\\\n", "").split())
-
-
-def with_whole_log(stdout: str, stderr: str = "") -> str:
-    """Return the output of `geartrain simulate`, with the script's whole log if that has gone to a file."""
-    match = re.search(r"The script's whole log is in (.*)\n", stdout + stderr)
-    if match is None:
-        return stdout
-    log = Path(match[1]).read_text()
-    Path(match[1]).unlink()
-    return log + stdout[match.end() :]

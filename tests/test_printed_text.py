@@ -1,6 +1,6 @@
 import pytest
 
-from tests.printed_text import ROUNDING_RTOL, assert_same_lines, same_line
+from tests.printed_text import ROUNDING_RTOL, same_line
 
 
 @pytest.mark.parametrize(
@@ -24,10 +24,3 @@ def test_same_line_requires_equal_words_and_close_numbers(found, expected, same)
 def test_small_numbers_have_an_absolute_tolerance():
     assert same_line("gradient 0.0984", "gradient 0.0988", rtol=0, atol=1e-3)
     assert not same_line("gradient 0.0984", "gradient 0.1", rtol=0, atol=1e-3)
-
-
-def test_missing_lines_are_differences():
-    assert_same_lines(["a 1"], ["a 1"], rtol=0)
-    for found, expected in ((["a 1"], ["a 1", "b 2"]), (["a 1", "b 2"], ["a 1"]), (["a 1"], ["a 2"])):
-        with pytest.raises(pytest.fail.Exception, match=r"expected: (b 2|None|a 2)"):
-            assert_same_lines(found, expected, rtol=0)

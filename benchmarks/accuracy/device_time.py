@@ -31,10 +31,10 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from benchmarks.common.timing import format_ms
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.simulator.calibration.cpu_load import IdleHostWaiter
-from geartrain.simulator.calibration.host_contention import ContentionBenchmark, fit_contention
+from geartrain.simulator.calibration.cpu_load import IdleNodeWaiter
 from geartrain.simulator.calibration.kernel_benchmark import measure_device_profile
 from geartrain.simulator.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
+from geartrain.simulator.calibration.node_contention import ContentionBenchmark, fit_contention
 from geartrain.simulator.calibration.op_timing import measure_op_timing_table
 from geartrain.simulator.cluster import local_cluster
 from geartrain.simulator.cluster.measurements import Measurements
@@ -105,10 +105,10 @@ class StepTimer:
     repeats: int
 
     def __call__(self, ctx: Context) -> list[list[float]]:
-        waiter = IdleHostWaiter(ctx)
+        waiter = IdleNodeWaiter(ctx)
         return [self._train(ctx, waiter) for _ in range(self.repeats)]
 
-    def _train(self, ctx: Context, waiter: IdleHostWaiter) -> list[float]:
+    def _train(self, ctx: Context, waiter: IdleNodeWaiter) -> list[float]:
         times = []
         mark_step = ctx.mark_step
 

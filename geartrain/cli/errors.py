@@ -154,7 +154,7 @@ def run_and_report(
     """Call `command`, and return the exit code with which `show` prints its result.
 
     Under a launcher, all processes call `command`, but only the first prints the result. An error appears once in each
-    output. All return the first one's code, because a launcher restarts a host only if its own processes fail.
+    output. All return the first one's code, because a launcher restarts a node only if its own processes fail.
     """
     from geartrain.runtime.launch.launch import join_launch  # imports PyTorch
 
@@ -185,7 +185,7 @@ def reject_engine_under_launcher(engine: str) -> None:
 
     if engine != "real" and current_launch().size > 1:
         raise ConfigurationError(
-            "{} starts its ranks by itself; call it once, without a launcher, or give {}",
+            "{} starts its own processes; run it without a launcher, or give {}",
             Option("engine", engine),
             Option("engine", "real"),
         )

@@ -22,8 +22,8 @@ def init(*, lighthouse: str | None = None) -> Context:
     until the default group changes.
 
     Args:
-        lighthouse: HOST:PORT of torchft's lighthouse. This launch is then one host of a job whose hosts may come and
-            go. The context covers only this host, and a strategy that is attached to it exchanges with all.
+        lighthouse: HOST:PORT of torchft's lighthouse. This launch is then one node of an elastic job.
+            The context covers only this node, but an attached strategy communicates with all nodes.
 
     Example:
         ctx = geartrain.init()

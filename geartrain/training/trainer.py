@@ -587,8 +587,7 @@ class _WorkerLoop:
         notes = list(self._worker.notes)
         if self._batch_sizes is not None:
             notes.append(describe_batch_split(self._batch_sizes))
-        # A simulated GPU runs compiled code eagerly, and estimates what fusion would save.
-        if self._compiled_blocks is not None and self._clock.is_real:
+        if self._compiled_blocks is not None:
             notes += self._compiled_blocks.notes()
         notes += self._checkpointer.notes()
         notes += self._work_source.notes()

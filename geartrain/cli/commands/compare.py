@@ -101,7 +101,7 @@ def compare(
         int | None,
         typer.Option(
             metavar="N",
-            help="Training steps. With a target, a run that could still win goes on for equal time, up to 10 N. "
+            help="Training steps. With a target, a run that could still win continues for equal time, up to 10 N. "
             "(default: 50 for a task; with a target, its schedule or 500; 3 for a workload)",
         ),
     ] = None,

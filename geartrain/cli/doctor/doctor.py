@@ -17,9 +17,9 @@ from geartrain.cli.doctor.connectivity import (
 )
 from geartrain.cli.doctor.machine_info import MachineInfo, inspect_machine, requested_interface
 from geartrain.cli.doctor.report import DoctorReport
-from geartrain.runtime.launch.host_discovery import LaunchTopology, rendezvous_processes
 from geartrain.runtime.launch.launcher_env import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
 from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS
+from geartrain.runtime.launch.node_discovery import LaunchTopology, rendezvous_processes
 from geartrain.simulator.cluster.round_robin import round_robin_pairs
 
 _RENDEZVOUS_TIMEOUT = 60.0  # seconds (heuristic)

@@ -12,8 +12,8 @@ import psutil
 import torch
 
 from geartrain import __version__
-from geartrain.runtime.launch.host_discovery import LaunchTopology, find_peer_interface
 from geartrain.runtime.launch.loopback import LOOPBACK_INTERFACE, ipv4_interfaces
+from geartrain.runtime.launch.node_discovery import LaunchTopology, find_peer_interface
 
 INTERFACE_ENV_VAR = "GLOO_SOCKET_IFNAME"
 
@@ -60,7 +60,7 @@ def inspect_machine(launch_info: LaunchTopology, requested: str) -> MachineInfo:
     addresses = ipv4_interfaces()
     default = (find_peer_interface(launch_info) if launch_info.num_machines > 1 else LOOPBACK_INTERFACE) or ""
     return MachineInfo(
-        name=launch_info.host_infos[launch_info.env.rank].name,
+        name=launch_info.node_infos[launch_info.env.rank].name,
         interfaces=addresses,
         default=default,
         requested_interface=requested,

@@ -164,7 +164,7 @@ class RealControlPlane(ControlPlane):
 
     def resume_clock_at(self, timestamp: float) -> None:
         # Rank 0 posts its time once all ranks are ready, and all use it so that their clocks agree.
-        ready = self.open_coordination_log("go on")
+        ready = self.open_coordination_log("resume clock")
         time_log = self.open_coordination_log("the moment")
         ready.post(_ClockReading(self._recorder.now()))
         if self._ctx.rank == 0:

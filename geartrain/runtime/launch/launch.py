@@ -22,10 +22,10 @@ from geartrain.common import errors
 from geartrain.common.errors import ConfigurationError, GeartrainError, RankFailed, RunError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
-from geartrain.runtime.launch.host_discovery import LaunchTopology, configure_network_interfaces, rendezvous_processes
 from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from geartrain.runtime.launch.messages import decode_message, encode_message
+from geartrain.runtime.launch.node_discovery import LaunchTopology, configure_network_interfaces, rendezvous_processes
 from geartrain.runtime.launch.rank_process import INSIDE_RANK_ENV_VAR
 from geartrain.runtime.launch.watchdog.deadline import POLL_SECONDS, parse_timeout
 from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor
@@ -164,7 +164,7 @@ class LaunchedJob:
     def together(self, *, has_deadline: bool = True) -> Iterator[None]:
         """Leave the block only when all processes do. If it raises in one of them, it raises in all.
 
-        Code that catches an error and goes on needs this block inside its `try`.
+        Code that catches an error and continues needs this block inside its `try`.
         """
         try:
             yield
@@ -190,7 +190,9 @@ class LaunchedJob:
         if self.size == 1:
             return [value]
         if self.is_broken:
-            raise RankFailed("a process of the launch has failed before", rank=self.rank)
+            raise RankFailed(
+                "cannot communicate, because another process of this job has already failed", rank=self.rank
+            )
         data = encode_message(failure or value)
         self._num_exchanges += 1
         self.is_broken = True  # unless the exchange completes

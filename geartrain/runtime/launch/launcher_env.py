@@ -86,7 +86,7 @@ class LaunchEnv:
 
     @property
     def is_first_in_its_output(self) -> bool:
-        """Whether no lower rank prints to the same place. Each host has its own torchrun, whereas srun merges all."""
+        """Whether no lower rank prints to the same place. Each node has its own torchrun, whereas srun merges all."""
         if self.launcher == "torchrun":
             return self.local_rank == 0
         return self.rank == 0
@@ -197,7 +197,7 @@ def _parse_launch_env(names: _LauncherEnvVarNames, environ: Mapping[str, str]) -
 def _may_restart(launcher: str, environ: Mapping[str, str]) -> bool:
     if launcher == "Ray Train":  # it tells its workers nothing about that
         return True
-    # When a host joins, torchrun restarts regardless of its limit. Joining needs this variable.
+    # When a node joins, torchrun restarts regardless of its limit. Joining needs this variable.
     if environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE") == "1":
         return True
     return any(_int_from_env(environ, name) for name in ("TORCHELASTIC_MAX_RESTARTS", "SLURM_RESTART_COUNT"))

@@ -1,4 +1,4 @@
-"""Restricts the sockets of single-host runs to the loopback interface.
+"""Restricts the sockets of single-node runs to the loopback interface.
 
 The rendezvous store is unauthenticated and PyTorch binds it to all addresses, so it is given a pre-bound socket. Gloo,
 NCCL and TensorPipe are restricted through environment variables.
@@ -31,7 +31,7 @@ def ipv4_interfaces() -> dict[str, str]:
 LOOPBACK_ADDRESS = "127.0.0.1"
 LOOPBACK_INTERFACE = {"darwin": "lo0", "win32": "Loopback Pseudo-Interface 1"}.get(sys.platform, "lo")
 LOOPBACK_ENV = {name: LOOPBACK_INTERFACE for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")}
-"""Environment for single-host ranks. It overrides shell values meant for multi-node runs."""
+"""Environment for single-node ranks. It overrides shell values meant for multi-node runs."""
 
 
 def default_to_loopback() -> None:

@@ -88,7 +88,7 @@ def save_when_signalled(
         return True
 
     def watch(read_signals: Callable[[], list[int]]) -> None:
-        with suppress(RuntimeError):  # the store's host has died, so nothing can be saved
+        with suppress(RuntimeError):  # the store's node has died, so nothing can be saved
             while not monitor.poll():
                 if ended.wait(PREEMPTION_POLL_SECONDS):
                     return

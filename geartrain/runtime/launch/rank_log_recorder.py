@@ -44,7 +44,7 @@ class _BackgroundTaskName(threading.local):
 class RankLogRecorder:
     """Holds one rank's log and the clock for its timestamps.
 
-    Seconds count from a moment that all ranks of a host share: CLOCK_MONOTONIC is the same in all its processes.
+    Seconds count from a moment that all ranks of a node share: CLOCK_MONOTONIC is the same in all its processes.
 
     Attributes:
         log: what has been written so far, apart from the entries in `spill`.

@@ -117,7 +117,7 @@ def requested_threads() -> int | None:
 
 
 def threads_per_rank(num_ranks: int) -> int:
-    """Return `OMP_NUM_THREADS`, or else an equal share of this host's cores, but no more than the caller uses."""
+    """Return `OMP_NUM_THREADS`, or else an equal share of this node's cores, but no more than the caller uses."""
     import psutil
 
     cores = min(available_cores(), psutil.cpu_count(logical=False) or available_cores())

@@ -21,7 +21,7 @@ from pydantic import TypeAdapter, ValidationError
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.runtime.launch.child_processes import temporary_environ
-from geartrain.runtime.launch.host_discovery import source_address_for
+from geartrain.runtime.launch.node_discovery import source_address_for
 from geartrain.runtime.quorum.meeting import Request
 
 logger = logging.getLogger(__name__)

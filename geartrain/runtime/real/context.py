@@ -110,7 +110,7 @@ class RealBackgroundTask(BackgroundTask):
     def _run(self) -> None:
         ctx = self._ctx
         ctx.recorder.enter_background_task(self.name)
-        torch.set_num_threads(self._num_threads)  # a new thread starts with the default of the host
+        torch.set_num_threads(self._num_threads)  # a new thread starts with the default of the node
         if ctx.device.type == "cuda":
             torch.cuda.set_device(ctx.device)
         try:
@@ -212,7 +212,7 @@ class RealContext(Context):
         with self._lock:
             if purpose not in self._rngs:
                 generator = torch.Generator(self.device)
-                seed = self.seed if self.quorum is None else self.quorum.seed  # every host has a rank 0
+                seed = self.seed if self.quorum is None else self.quorum.seed  # every node has a rank 0
                 self._rngs[purpose] = generator.manual_seed(derive_seed(seed, self.rank, purpose))
             return self._rngs[purpose]
 

@@ -1,4 +1,4 @@
-"""UDP datagrams between processes on one host or in an emulated cluster's namespaces.
+"""UDP datagrams between processes on one node or in an emulated cluster's namespaces.
 
 Each endpoint binds its own port on gloo's interface and publishes it in the run's store. Socket buffers are as large as
 the kernel allows, and packets that overflow them are lost. Senders block under backpressure and drop what cannot be

@@ -14,10 +14,10 @@ from torch.distributed.rendezvous import rendezvous
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
-from geartrain.runtime.launch.host_discovery import assign_devices
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.local_launcher import launch
 from geartrain.runtime.launch.loopback import patch_tcp_store
+from geartrain.runtime.launch.node_discovery import assign_devices
 from geartrain.runtime.launch.rank_process import RankProcess
 from geartrain.runtime.launch.torch_settings import TorchSettings, threads_per_rank
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
@@ -32,7 +32,7 @@ DeviceType = Literal["cpu", "cuda"]
 
 
 class RealEngine:
-    """Runs ranks as processes on this host, with the caller's PyTorch settings and an equal share of its cores.
+    """Runs ranks as processes on this node, with the caller's PyTorch settings and an equal share of its cores.
 
     A lone rank runs in the calling process, unless `isolated` is set.
 
@@ -109,7 +109,7 @@ class RealEngine:
 
 
 def has_gpu_per_worker(num_workers: int) -> bool:
-    """Return whether this host, or the enclosing launch, has a CUDA device for each of `num_workers`."""
+    """Return whether this node, or the enclosing launch, has a CUDA device for each of `num_workers`."""
     topology = current_launch().topology
     if topology is not None:
         return None not in topology.cuda_index_by_rank[:num_workers]

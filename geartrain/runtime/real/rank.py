@@ -157,7 +157,7 @@ def run_main(main: Callable[[Context], Any], ctx: RealContext) -> Any:
 def _worker_environment(layout: RankLayout, rank: int) -> dict[str, str]:
     """Return torchrun's variables as if only the workers had been launched."""
     local_world_size = layout.num_workers
-    # On a single host, `nodes` comes from the cluster description and may name several.
+    # On a single node, `nodes` comes from the cluster description and may name several.
     if os.environ.get("LOCAL_WORLD_SIZE") != str(len(layout.roles)):
         local_world_size = layout.nodes[: layout.num_workers].count(layout.nodes[rank])
     return {

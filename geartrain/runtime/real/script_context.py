@@ -21,9 +21,9 @@ import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
-from geartrain.runtime.launch.host_discovery import configure_network_interfaces, local_host_info, rendezvous_processes
 from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.runtime.launch.loopback import default_to_loopback
+from geartrain.runtime.launch.node_discovery import configure_network_interfaces, local_node_info, rendezvous_processes
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor
 from geartrain.runtime.real.context import RankConfig, RealContext
@@ -131,8 +131,8 @@ def _init_default_group() -> None:
 
 def _make_rank_config() -> RankConfig:
     size = dist.get_world_size()
-    hosts = _all_gather_host_ids()
-    names = list(dict.fromkeys(hosts))
+    node_ids = _all_gather_node_ids()
+    names = list(dict.fromkeys(node_ids))
     return RankConfig(
         rank=dist.get_rank(),
         world_size=size,
@@ -140,20 +140,20 @@ def _make_rank_config() -> RankConfig:
         role="worker",
         device=_default_device(),
         seed=0,
-        nodes=tuple(names.index(host) for host in hosts),
+        nodes=tuple(names.index(node_id) for node_id in node_ids),
         make_group=_new_process_group,
         exit_with_error=_exit_with_error,
         on_step=lambda step: None,
     )
 
 
-def _all_gather_host_ids() -> list[int]:
-    """Return a hash of each rank's host. This sends tensors, since object collectives unpickle what peers send."""
-    digest = hashlib.sha256(local_host_info().machine.encode()).digest()
-    host_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=_default_device())
-    host_ids = [torch.empty_like(host_id) for _ in range(dist.get_world_size())]
-    dist.all_gather(host_ids, host_id)
-    return torch.cat(host_ids).tolist()
+def _all_gather_node_ids() -> list[int]:
+    """Return a hash of each rank's node. This sends tensors, since object collectives unpickle what peers send."""
+    digest = hashlib.sha256(local_node_info().machine.encode()).digest()
+    node_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=_default_device())
+    node_ids = [torch.empty_like(node_id) for _ in range(dist.get_world_size())]
+    dist.all_gather(node_ids, node_id)
+    return torch.cat(node_ids).tolist()
 
 
 def _default_device() -> torch.device:

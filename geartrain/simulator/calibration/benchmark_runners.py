@@ -38,7 +38,7 @@ class BenchmarkRunner(ABC):
         num_ranks: Number of ranks.
         has_virtual_clock: Whether the clock is virtual, so that times are deterministic.
         is_main_process: Whether this process prints results and writes files.
-        is_local: Whether all ranks are known to run on this host.
+        is_local: Whether all ranks are known to run on this node.
         has_shaped_links: Whether bandwidths follow a cluster description rather than the physical network.
     """
 

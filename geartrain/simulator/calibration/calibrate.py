@@ -121,7 +121,7 @@ def _resolve_cluster(engine: str, cluster: str | Path | Cluster | None) -> Clust
         return None
     if cluster is None:
         raise ConfigurationError(
-            "{} needs the cluster to build: give {}", Option("engine", engine), Option("cluster", Placeholder("NAME"))
+            "{} needs a cluster description: give {}", Option("engine", engine), Option("cluster", Placeholder("NAME"))
         )
     if isinstance(cluster, Cluster):
         return cluster
@@ -178,9 +178,7 @@ def _open_runner(engine: str, cluster: Cluster | None, workers: int | None) -> I
 
 def _launcher_runner(engine: str, workers: int | None) -> LauncherBenchmarkRunner:
     if engine != "real":
-        raise ConfigurationError(
-            "{} starts its ranks by itself; call it once, without a launcher", Option("engine", engine)
-        )
+        raise ConfigurationError("{} starts its own processes; run it without a launcher", Option("engine", engine))
     ctx = script_context()
     if workers not in (None, ctx.num_workers):
         raise ConfigurationError(

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from geartrain.simulator.calibration.benchmark_runners import BenchmarkRunner
 from geartrain.simulator.calibration.device_benchmark import DeviceThroughput
-from geartrain.simulator.calibration.host_info import RankHostInfo
+from geartrain.simulator.calibration.node_info import RankNodeInfo
 from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink, RankPair
 from geartrain.simulator.calibration.topology_fit import LinkFitTolerance, TopologyFit
 from geartrain.simulator.cluster.device import Device
@@ -16,8 +16,8 @@ from geartrain.simulator.cluster.files import local_cluster
 from geartrain.simulator.cluster.measurements import (
     CollectiveTime,
     CollectiveTimeCurve,
-    HostContention,
     Measurements,
+    NodeContention,
     RankPairMeasurement,
 )
 from geartrain.simulator.cluster.overrides import Overrides
@@ -48,14 +48,14 @@ class CalibrationData:
 
     Attributes:
         benchmark_runner: Runs the benchmarks on all ranks.
-        host_infos, devices: Host information and device throughput of each rank.
+        node_infos, devices: Node information and device throughput of each rank.
         nominal_cluster: Cluster that the engine emulates or simulates, if any.
         links, topology_fit, link_tolerance, collectives: Network results; set only with more than one rank.
-        collective_time_curves, contention: Set only if the ranks share one host.
+        collective_time_curves, contention: Set only if the ranks share one node.
     """
 
     benchmark_runner: BenchmarkRunner
-    host_infos: Sequence[RankHostInfo]
+    node_infos: Sequence[RankNodeInfo]
     devices: Sequence[DeviceThroughput]
     nominal_cluster: Cluster | None
     links: dict[RankPair, MeasuredLink] = field(default_factory=dict)
@@ -63,7 +63,7 @@ class CalibrationData:
     link_tolerance: LinkFitTolerance | None = None
     collectives: tuple[CollectiveTime, ...] = ()
     collective_time_curves: tuple[CollectiveTimeCurve, ...] = ()
-    contention: tuple[HostContention, ...] = ()
+    contention: tuple[NodeContention, ...] = ()
 
     @property
     def num_ranks(self) -> int:
@@ -75,17 +75,17 @@ class CalibrationData:
         return self.topology_fit.devices_per_node if self.topology_fit else 1
 
     @property
-    def is_single_host(self) -> bool:
-        """Whether all ranks share one host's cores and memory."""
+    def is_single_node(self) -> bool:
+        """Whether all ranks share one node's cores and memory."""
         return not self.benchmark_runner.has_virtual_clock and (
-            self.benchmark_runner.is_local or len({entry.host for entry in self.host_infos}) == 1
+            self.benchmark_runner.is_local or len({entry.host for entry in self.node_infos}) == 1
         )
 
     @property
     def is_loopback(self) -> bool:
-        """Whether all ranks communicate through one host's loopback interface, with no bandwidth limit applied."""
+        """Whether all ranks communicate through one node's loopback interface, with no bandwidth limit applied."""
         return (
-            self.is_single_host
+            self.is_single_node
             and not self.benchmark_runner.has_shaped_links
             and all(entry.name == "cpu" for entry in self.devices)
         )
@@ -95,12 +95,12 @@ class CalibrationData:
         return (
             "under a virtual clock"
             if self.benchmark_runner.has_virtual_clock
-            else f"{self.host_infos[0].date}, engine {self.benchmark_runner.engine}"
+            else f"{self.node_infos[0].date}, engine {self.benchmark_runner.engine}"
         )
 
     def describe_provenance(self) -> str:
         """Describe the measurement's date, engine, cluster, rank count, backend and versions."""
-        first = self.host_infos[0]
+        first = self.node_infos[0]
         cluster_text = f", cluster {self.nominal_cluster.name}" if self.nominal_cluster else ""
         return (
             f"geartrain calibrate, {self.describe_conditions()}{cluster_text}: "
@@ -131,7 +131,7 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
     measured = _rounded_measurements_for_file(data)
     measured_fields = measured.model_dump(exclude_none=True)
     timing_origin = (
-        f"measured: {data.describe_conditions()}, {data.host_infos[0].backend}; slowest rank, median over repeats"
+        f"measured: {data.describe_conditions()}, {data.node_infos[0].backend}; slowest rank, median over repeats"
     )
     texts = {
         "ranks": "given: by the launcher",
@@ -161,7 +161,7 @@ def _cluster_summary_text(data: CalibrationData) -> str:
     cluster_text = (
         f" of {data.nominal_cluster.name}, {data.benchmark_runner.engine}"
         if data.nominal_cluster
-        else f", joined by {data.host_infos[0].backend}"
+        else f", joined by {data.node_infos[0].backend}"
     )
     return f"{data.num_ranks} rank(s){cluster_text}, as measured"
 
@@ -220,18 +220,18 @@ def _host_spec_for_rank(data: CalibrationData, rank: int) -> Host | None:
 
 
 def _devices_per_node_provenance(data: CalibrationData) -> str:
-    hosts = len(set(data.host_infos[0].nodes))
+    num_nodes = len(set(data.node_infos[0].nodes))
     if data.ranks_per_node > 1:
-        return f"measured: {data.ranks_per_node} ranks on each of {hosts} machines"
-    shared = hosts < data.num_ranks
-    return "default: each rank is written as a separate machine" + (f"; they share {hosts}" if shared else "")
+        return f"measured: {data.ranks_per_node} ranks on each of {num_nodes} machines"
+    shared = num_nodes < data.num_ranks
+    return "default: each rank is written as a separate machine" + (f"; they share {num_nodes}" if shared else "")
 
 
 def _ranks_have_same_device(data: CalibrationData, rank: int, other: int) -> bool:
-    """Return whether two ranks have the same device. CPU ranks on one host always do."""
+    """Return whether two ranks have the same device. CPU ranks on one node always do."""
     first = data.devices[rank]
     second = data.devices[other]
-    if data.is_single_host and first.name == second.name == "cpu":
+    if data.is_single_node and first.name == second.name == "cpu":
         return True
     tolerance = _SIMULATED_SAME_DEVICE_REL_TOL if data.benchmark_runner.has_virtual_clock else _SAME_DEVICE_REL_TOL
     rates = [(first.flops[name], second.flops[name]) for name in first.flops if name in second.flops]
@@ -290,15 +290,15 @@ def _provenance_of_unmeasured_value(data: CalibrationData) -> str:
 def _device_memory_and_provenance(
     data: CalibrationData, rates: DeviceThroughput, rank: int, nominal: Device | None
 ) -> tuple[int, str]:
-    host_info = data.host_infos[rank]
+    node_info = data.node_infos[rank]
     if nominal is not None:
         return nominal.memory, _provenance_of_unmeasured_value(data)
     if rates.memory_bytes:
         return rates.memory_bytes, "given: by the device's driver"
-    if host_info.memory:
+    if node_info.memory:
         return (
-            host_info.memory // host_info.cores,
-            f"given: by the operating system; a share of one of {host_info.cores} cores",
+            node_info.memory // node_info.cores,
+            f"given: by the operating system; a share of one of {node_info.cores} cores",
         )
     return 8 * 2**30, "default: 8 GiB, as the system does not report it"
 
@@ -355,7 +355,7 @@ def _backend_collective_algorithms(data: CalibrationData) -> tuple[CollectivesCo
     """Return the backend's collective algorithms, and a note for the cluster file on how they were determined."""
     if data.benchmark_runner.has_virtual_clock and data.nominal_cluster:
         return data.nominal_cluster.collectives, _provenance_of_unmeasured_value(data)
-    if data.host_infos[0].backend == "gloo":
+    if data.node_infos[0].backend == "gloo":
         return local_cluster().collectives, "default: what gloo does, as in preset local; not measured"
     return CollectivesConfig(), ""
 
@@ -370,7 +370,7 @@ def _rounded_measurements_for_file(data: CalibrationData) -> Measurements:
     )
     return Measurements(
         ranks=data.num_ranks,
-        backend=data.host_infos[0].backend,
+        backend=data.node_infos[0].backend,
         reduction_bandwidth=rounded(min(entry.reduction_rate for entry in data.devices)),
         pairs=tuple(
             RankPairMeasurement(source=a, target=b, latency=rounded(link.latency), bandwidth=rounded(link.bandwidth))
@@ -392,22 +392,22 @@ def _round_collective_curve(curve: CollectiveTimeCurve, rounded: Callable[[float
 
 
 def _measurement_caveats(data: CalibrationData) -> Iterator[str]:
-    cores = data.host_infos[0].cores
+    cores = data.node_infos[0].cores
     if data.num_ranks == 1:
         yield "one rank: only its device was measured; the network is the default of preset local"
     elif data.is_loopback:
         yield (
-            f"one host: {data.num_ranks} ranks share its {cores} core(s) and its memory, so this measured the "
+            f"one node: {data.num_ranks} ranks share its {cores} core(s) and its memory, so this measured the "
             "loopback interface and the scheduler, not a network"
         )
-    elif data.is_single_host:
-        yield f"one host: {data.num_ranks} ranks share its {cores} core(s): small messages also wait for its scheduler"
-    if data.is_single_host and data.num_ranks > cores:
+    elif data.is_single_node:
+        yield f"one node: {data.num_ranks} ranks share its {cores} core(s): small messages also wait for its scheduler"
+    if data.is_single_node and data.num_ranks > cores:
         yield "more ranks than cores: collectives also wait for a free core, which simulations do not include"
-    load, host_cores = max((entry.load, entry.cores) for entry in data.host_infos)
-    if not data.benchmark_runner.has_virtual_clock and load > _BUSY_LOAD_PER_CORE * host_cores:
+    load, node_cores = max((entry.load, entry.cores) for entry in data.node_infos)
+    if not data.benchmark_runner.has_virtual_clock and load > _BUSY_LOAD_PER_CORE * node_cores:
         yield (
-            f"a host was busy before the measurement (load {load:.1f} on {host_cores} cores); repeat it when it is idle"
+            f"a node was busy before the measurement (load {load:.1f} on {node_cores} cores); repeat it when it is idle"
         )
     if data.topology_fit and data.link_tolerance:
         kind = "matrix" if isinstance(data.topology_fit.topology, Matrix) else "star"
@@ -428,5 +428,5 @@ def _measurement_caveats(data: CalibrationData) -> Iterator[str]:
         yield "pairs were measured one at a time, so bottlenecks that several pairs share are not in the file"
         if isinstance(data.topology_fit.topology, Matrix):
             yield "a matrix has a link for each pair, so simulations are too fast if a rank sends to several at once"
-    if data.num_ranks > 1 and not data.benchmark_runner.has_virtual_clock and data.host_infos[0].backend != "gloo":
+    if data.num_ranks > 1 and not data.benchmark_runner.has_virtual_clock and data.node_infos[0].backend != "gloo":
         yield "algorithms of collectives are assumed, by message size; they were not measured"

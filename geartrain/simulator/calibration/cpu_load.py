@@ -1,12 +1,12 @@
-"""Wait until other tenants stop competing for this host's cores.
+"""Wait until other tenants stop competing for this node's cores.
 
 A virtual core may be half of a physical one. While another tenant uses the other half, everything takes up to twice as
-long, for seconds at a time. Only the host's own speed reveals this:
+long, for seconds at a time. Only the node's own speed reveals this:
 
     slowdown = time of a small matmul on the slowest core / best time on any core so far
     quiet    = slowdown below 1.25
 
-A host that is always slow counts as quiet, because its best time is slow too.
+A node that is always slow counts as quiet, because its best time is slow too.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from geartrain.training.core.context import Context
 # for the probe matmul; chosen, as are the following
 _PROBE_MATMUL_ROWS = 384
 _PROBE_REPEATS = 3
-_MAX_SLOWDOWN_OF_IDLE_HOST = 1.25
+_MAX_SLOWDOWN_OF_IDLE_NODE = 1.25
 _POLL_INTERVAL = 0.05  # seconds
 
 
-class IdleHostWaiter:
-    """Delays benchmarks until other load stops slowing this host's cores. All ranks must call it together.
+class IdleNodeWaiter:
+    """Delays benchmarks until other load stops slowing this node's cores. All ranks must call it together.
 
     Args:
         ctx: This rank's context, if there are several ranks.
@@ -48,7 +48,7 @@ class IdleHostWaiter:
             begin = time.perf_counter()
             slowest, fastest = self._time_slowest_and_fastest_core()
             self._best_time = min(self._best_time, fastest)
-            if slowest < _MAX_SLOWDOWN_OF_IDLE_HOST * self._best_time or self._time_left <= 0:
+            if slowest < _MAX_SLOWDOWN_OF_IDLE_NODE * self._best_time or self._time_left <= 0:
                 return
             time.sleep(_POLL_INTERVAL)
             self._time_left -= time.perf_counter() - begin

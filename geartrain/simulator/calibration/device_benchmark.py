@@ -5,7 +5,7 @@
     compute rate       2 n^3 / (n x n matmul - launch)                   n grows until the matmul takes long enough
     reduction rate     S / (adding two tensors of S bytes)
 
-Ranks are measured one at a time, because ranks on one host would compete for cores. The fastest repeat is used.
+Ranks are measured one at a time, because ranks on one node would compete for cores. The fastest repeat is used.
 """
 
 from __future__ import annotations

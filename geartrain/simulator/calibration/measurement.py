@@ -1,7 +1,7 @@
 """Build a cluster description from hardware benchmarks, and check how well it predicts collective times.
 
     devices -> rank pairs -> topology -> collectives -> fitted cluster -> the same collectives, simulated
-                                         (on a single host, also contention between ranks)
+                                         (on a single node, also contention between ranks)
 
 Source: the interconnect part of Ren, Yoo and Hoisie, "Performance Analysis of Deep Learning Workloads on Leading-edge
 Systems" (2019, arXiv 1905.08764): collectives by size, reported as bus bandwidth. Differs from the paper: they measured
@@ -20,9 +20,9 @@ from geartrain.simulator.calibration.collective_benchmark import (
     merge_rank_timings,
 )
 from geartrain.simulator.calibration.device_benchmark import MEASURED_DTYPES, DeviceBenchmark, DeviceThroughput
-from geartrain.simulator.calibration.host_contention import ContentionBenchmark, fit_contention
-from geartrain.simulator.calibration.host_info import RankHostInfo, collect_host_info
 from geartrain.simulator.calibration.measurement_budget import VIRTUAL_CLOCK_BUDGET, MeasurementBudget
+from geartrain.simulator.calibration.node_contention import ContentionBenchmark, fit_contention
+from geartrain.simulator.calibration.node_info import RankNodeInfo, collect_node_info
 from geartrain.simulator.calibration.p2p_benchmark import (
     PingPongBenchmark,
     RankPair,
@@ -68,11 +68,11 @@ def measure_cluster(
     """
     with stage("devices"):
         results = site.run(
-            BenchmarkSequence((collect_host_info, DeviceBenchmark(budget, _dtypes_to_measure(site, nominal_cluster))))
+            BenchmarkSequence((collect_node_info, DeviceBenchmark(budget, _dtypes_to_measure(site, nominal_cluster))))
         )
-    host_infos: list[RankHostInfo] = [host_info for host_info, _ in results]
+    node_infos: list[RankNodeInfo] = [node_info for node_info, _ in results]
     devices: list[DeviceThroughput] = [rates for _, rates in results]
-    data = CalibrationData(site, host_infos, devices, nominal_cluster)
+    data = CalibrationData(site, node_infos, devices, nominal_cluster)
     if site.num_ranks > 1:
         with stage("pairs of ranks, one at a time"):
             _measure_links(data, budget)
@@ -110,7 +110,7 @@ def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
 
 
 def _measure_contention(data: CalibrationData, budget: MeasurementBudget) -> None:
-    """Measure how much ranks on one host slow each other down, and fit their all-reduce time against size."""
+    """Measure how much ranks on one node slow each other down, and fit their all-reduce time against size."""
     sharing, data.collective_time_curves = fit_contention(data.benchmark_runner.run(ContentionBenchmark(budget)))
     data.contention = (sharing,)
 
@@ -146,7 +146,7 @@ def _time_rank_pairs(
 
 def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], budget: MeasurementBudget) -> None:
     site = data.benchmark_runner
-    nodes = data.host_infos[0].nodes
+    nodes = data.node_infos[0].nodes
     data.links = estimate_links(times)
     data.link_tolerance = (
         INFINITE_TOLERANCE if data.is_loopback else tolerance_from_noise(data.links, site.has_virtual_clock)

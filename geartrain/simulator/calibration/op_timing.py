@@ -1,4 +1,4 @@
-"""Time each operation of a task's training step by running real steps on this host."""
+"""Time each operation of a task's training step by running real steps on this node."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def measure_op_timing_table(
     batch_sizes: Sequence[int],
     repeats: int = 20,
 ) -> TimingTable:
-    """Measure the operations of a task's training step on this host's CPU, with one thread.
+    """Measure the operations of a task's training step on this node's CPU, with one thread.
 
         seconds of a key = median over all its calls + correction
         correction       = (median uninstrumented step time - sum of a step's medians) / operations per step

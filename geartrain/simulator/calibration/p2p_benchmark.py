@@ -6,7 +6,7 @@
     bandwidth out = (size - p) / (min T - min T0)
     latency       = (min T0 - p / bandwidth out - p / bandwidth back) / 2
 
-Minima are used because a busy host can only delay a message. Bandwidth is measured per direction. Latency is assumed
+Minima are used because a busy node can only delay a message. Bandwidth is measured per direction. Latency is assumed
 symmetric, because clocks on different nodes do not agree well enough to separate the directions.
 """
 
@@ -108,7 +108,7 @@ def estimate_links(times: Mapping[RankPair, RoundTripTimes]) -> dict[RankPair, M
 
 def _estimate_bandwidth(timing: RoundTripTimes) -> float:
     extra_seconds = timing.large_message_min - timing.ping_min
-    # On a busy host, every ping can take longer than a large message. The whole round trip then gives a lower bound.
+    # On a busy node, every ping can take longer than a large message. The whole round trip then gives a lower bound.
     seconds = extra_seconds if extra_seconds > 0 else max(timing.large_message_min, 1e-12)
     return (timing.large_message_bytes - PING_BYTES) / seconds
 
@@ -183,7 +183,7 @@ class _PingSender:
             if seconds >= duration or size == _LAST_MESSAGE_BYTES:
                 size = max(_FIRST_MESSAGE_BYTES, min(size, int(size * duration / seconds)))
                 seconds = min(self._time_round_trips(2, size))
-                # Otherwise the host was only busy.
+                # Otherwise the node was only busy.
                 if seconds >= duration / 2 or size == _LAST_MESSAGE_BYTES:
                     break
             size = min(2 * size, _LAST_MESSAGE_BYTES)

@@ -33,7 +33,7 @@ class CollectivePrediction:
 
     @property
     def error_vs_fastest_repeat(self) -> float:
-        """Relative error of the simulated time against the fastest measurement, which host load affects least."""
+        """Relative error of the simulated time against the fastest measurement, which node load affects least."""
         return self.simulated_seconds / self.measured.min_time - 1 if self.measured.min_time else 0.0
 
 

@@ -9,7 +9,7 @@ Values match if they are within a relative tolerance of the median. With several
 inter-node links are fitted separately, provided each set matches.
 
 Limits: pairs are measured one at a time, so neither topology captures bottlenecks shared by concurrent messages, such
-as a leaf switch's uplink or one host's memory. The measured collectives reveal those.
+as a leaf switch's uplink or one node's memory. The measured collectives reveal those.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ VIRTUAL_CLOCK_TOLERANCE = LinkFitTolerance(1e-6, 1e-6)
 MIN_TOLERANCE = LinkFitTolerance(0.05, 0.25)
 """Measured links that differ by less than these fractions always count as identical (a heuristic)."""
 MAX_TOLERANCE = LinkFitTolerance(0.25, 1.0)
-"""Cap on the relative difference at which links count as identical on a noisy host (a heuristic)."""
+"""Cap on the relative difference at which links count as identical on a noisy node (a heuristic)."""
 INFINITE_TOLERANCE = LinkFitTolerance(math.inf, math.inf)
 """Treats all measured links as identical. Used on loopback, where their differences are only noise."""
 

@@ -170,8 +170,8 @@ class CollectiveTimeTable(FrozenSpec):
         return self.overhead * latency_scale + transfer * self.link_bandwidth / link_bandwidth
 
 
-class HostContention(FrozenSpec):
-    """The measured slowdown of ranks that compete for the CPUs and memory bandwidth of one host.
+class NodeContention(FrozenSpec):
+    """The measured slowdown of ranks that compete for the CPUs and memory bandwidth of one node.
 
     Args:
         ranks: Number of ranks computing concurrently.
@@ -196,7 +196,7 @@ class Measurements(FrozenSpec):
         collectives: Collective times by type and size.
         curves: Curves fitted to the collective times.
         tables: Collective times imported from nccl-tests.
-        contention: Contention between the ranks of one host.
+        contention: Contention between the ranks of one node.
     """
 
     ranks: PositiveCount
@@ -206,14 +206,14 @@ class Measurements(FrozenSpec):
     collectives: tuple[CollectiveTime, ...] = ()
     curves: tuple[CollectiveTimeCurve, ...] = ()
     tables: tuple[CollectiveTimeTable, ...] = ()
-    contention: tuple[HostContention, ...] = ()
+    contention: tuple[NodeContention, ...] = ()
 
     def collective_time_curve(self, kind: str, ranks: int) -> CollectiveTimeCurve | None:
         """Return the fitted curve of time over message size for a collective type and group size, or None."""
         return next((entry for entry in self.curves if (entry.kind, entry.ranks) == (kind, ranks)), None)
 
-    def host_contention(self, ranks: int) -> HostContention | None:
-        """Return the compute slowdown measured when `ranks` ranks share one host, or None if not measured."""
+    def node_contention(self, ranks: int) -> NodeContention | None:
+        """Return the compute slowdown measured when `ranks` ranks share one node, or None if not measured."""
         return next((entry for entry in self.contention if entry.ranks == ranks), None)
 
     def collective_seconds(self, kind: str, size: int) -> float | None:

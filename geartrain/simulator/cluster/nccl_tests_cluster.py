@@ -98,7 +98,7 @@ def _small_collective_seconds(run: NcclTestsRun) -> float:
 def _fit_intra_node_link(data: dict[str, Any], run: NcclTestsRun) -> None:
     """Scale a cluster's intra-node link so that predicted collective times match a single-node nccl-tests run."""
     fields = data["topology"]["intra_node"]
-    if fields["transport"]["name"] == "PCIe":  # the L40S profile includes a bottleneck of the measured host
+    if fields["transport"]["name"] == "PCIe":  # the L40S profile includes a bottleneck of the measured node
         data["collectives"]["intra_node_profile"] = "rtx-pro-6000"
     profile = data["collectives"].setdefault("intra_node_profile", "a100-sxm4-80gb")
     link = LinkSpec.model_validate(fields)

@@ -99,7 +99,7 @@ class Placement:
         self._slots = tuple(slots)
         self.nodes = tuple(node for node, _ in slots)
         self._groups = tuple(cluster.node(node)[0] for node in range(self.num_nodes))
-        self.contention = cluster.measured.host_contention(self.num_workers) if cluster.measured else None
+        self.contention = cluster.measured.node_contention(self.num_workers) if cluster.measured else None
         self._default_speed = DeviceSpeed(1 / self.contention.slowdown if self.contention else 1.0)
         self._speed_overrides = _resolve_speed_overrides(cluster, self._groups, self._default_speed.speed)
         self._topology = build_topology(cluster, self.num_nodes)

@@ -2,10 +2,10 @@
 
 Each thread of a rank tracks the time at which its device will have finished all queued work:
 
-    due = max over segments of (begin + charges)      a segment begins when the thread resumes after blocking
+    due = max over segments of (begin + estimates)    a segment begins when the thread resumes after blocking
     wait        sleep until `finish_time` before a result becomes visible (an op is posted, a wait or a step begins
                 or ends, or the clock is read)
-    lag         if the host computed for longer than the device was charged, the device lags by the difference and
+    lag         if the host computed for longer than the device's estimate, the device lags by the difference and
                 there is no sleep; both totals are reported
 
 Computation therefore overlaps with communication as on a real accelerator: a bucket is sent when the device would have
@@ -33,7 +33,7 @@ from geartrain.simulator.capture.copy_cost import add_copy_cost
 from geartrain.simulator.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
 
-DEVICE_SECONDS_KEY = "device_charged"
+DEVICE_SECONDS_KEY = "device_estimated"
 SLEPT_SECONDS_KEY = "device_slept"
 OVERSLEPT_SECONDS_KEY = "device_overslept"
 LAG_SECONDS_KEY = "device_late"
@@ -42,7 +42,7 @@ LAG_SECONDS_KEY = "device_late"
 
 class _QueuedDeviceTime(threading.local):
     finish_time: float = 0.0
-    charged_seconds: float = 0.0
+    estimated_seconds: float = 0.0
 
 
 class EmulatedAccelerator:
@@ -51,7 +51,7 @@ class EmulatedAccelerator:
     Args:
         op_times: Operator times on the device.
         speed_sampler: Supplies the device's current slowdown.
-        counts: Counters of the rank's log. Receives the seconds charged, slept, overslept, and lost because the host
+        counts: Counters of the rank's log. Gets the seconds estimated, slept, overslept, and lost because the host
             was slower than the device.
         now: Returns the seconds since the run began, for injected slowdowns.
     """
@@ -111,7 +111,7 @@ class EmulatedAccelerator:
         deadline = self._deadline
         seconds = seconds * self._speed_sampler.slowdown
         deadline.finish_time += seconds
-        deadline.charged_seconds += seconds
+        deadline.estimated_seconds += seconds
 
     def exclude_host_time(self, seconds: float) -> None:
         """Delay the emulated device by `seconds`, so that host overhead of that length does not overlap its work."""
@@ -120,29 +120,29 @@ class EmulatedAccelerator:
     def wait_for_device(self) -> None:
         """Sleep until the device would have finished this thread's work."""
         deadline = self._deadline
-        charged = deadline.charged_seconds
-        deadline.charged_seconds = 0.0
+        estimated = deadline.estimated_seconds
+        deadline.estimated_seconds = 0.0
         remaining = deadline.finish_time - time.monotonic()
         if remaining > 0:
             time.sleep(remaining)
-            self._add_counters(charged, slept=remaining, overslept=time.monotonic() - deadline.finish_time)
+            self._add_counters(estimated, slept=remaining, overslept=time.monotonic() - deadline.finish_time)
         else:
             deadline.finish_time -= remaining
-            self._add_counters(charged, lag=-remaining if charged else 0.0)
+            self._add_counters(estimated, lag=-remaining if estimated else 0.0)
 
     def on_thread_unblocked(self) -> None:
         """Mark the emulated device as idle until now, after the thread has been blocked."""
         self._deadline.finish_time = time.monotonic()
-        self._deadline.charged_seconds = 0.0
+        self._deadline.estimated_seconds = 0.0
 
     def new_step(self) -> None:
         """Draw the random variation of the emulated device's speed for the next training step."""
         self._speed_sampler.resample()
 
-    def _add_counters(self, charged: float, slept: float = 0.0, overslept: float = 0.0, lag: float = 0.0) -> None:
+    def _add_counters(self, estimated: float, slept: float = 0.0, overslept: float = 0.0, lag: float = 0.0) -> None:
         with self._lock:
             for name, value in (
-                (DEVICE_SECONDS_KEY, charged),
+                (DEVICE_SECONDS_KEY, estimated),
                 (SLEPT_SECONDS_KEY, slept),
                 (OVERSLEPT_SECONDS_KEY, overslept),
                 (LAG_SECONDS_KEY, lag),

@@ -19,11 +19,11 @@ class NicTraffic(NamedTuple):
 
 
 class CpuUsage(NamedTuple):
-    """Use of the host's cores, by all processes, during an interval.
+    """Use of the machine's cores, by all processes, during an interval.
 
     Attributes:
         seconds: Length of the interval.
-        busy: Fraction of the cores' time that was not idle. Near 1, timings reflect the host and not the network.
+        busy: Fraction of the cores' time that was not idle. Near 1, timings reflect the machine and not the network.
         steal: Fraction of the cores' time in which a virtual machine waited for its hypervisor. It is part of `busy`.
     """
 
@@ -33,7 +33,7 @@ class CpuUsage(NamedTuple):
 
 
 class CpuUsageCounter:
-    """Measures the use of the host's cores from its creation on."""
+    """Measures the use of the machine's cores from its creation on."""
 
     def __init__(self) -> None:
         self._start_time = time.monotonic()

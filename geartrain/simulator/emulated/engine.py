@@ -61,7 +61,7 @@ _PRELOADED_MODULES = (
 
 
 class EmulatedEngine(Engine):
-    """Runs ranks as processes on an emulated network of this host.
+    """Runs ranks as processes on an emulated network of this machine.
 
     Args:
         compute: Estimates device time, which ranks then sleep. With None, computation takes as long as it does on the
@@ -167,7 +167,7 @@ def _check_speed_overrides(placement: Placement, compute: ComputeModel | None) -
         field_name = "overrides.nodes" if cluster.overrides.nodes else "events"
         raise ConfigurationError(
             "cluster {0!r} sets the compute speed of its devices ({1}), "
-            "but computation runs at the speed of this host; pass a compute model ({2}), or remove {1}",
+            "but computation runs at the speed of this machine; pass a compute model ({2}), or remove {1}",
             cluster.name,
             field_name,
             Option("compute", "roofline"),
@@ -272,7 +272,7 @@ def _finalize_record(
     record.incidents = list_fault_events(fault_schedule, placement, max((log.end for log in record.logs), default=0.0))
     if compute is not None:
         names = {
-            DEVICE_SECONDS_KEY: "charged",
+            DEVICE_SECONDS_KEY: "estimated",
             SLEPT_SECONDS_KEY: "slept",
             OVERSLEPT_SECONDS_KEY: "overslept",
             LAG_SECONDS_KEY: "compute_lag",

@@ -347,8 +347,8 @@ def _check_measured_delay(source: str, target: str, requested: float, measured: 
         raise ConfigurationError(
             f"the latency from {source} to {target} should be {format_time(requested)}, but the fastest of "
             f"{measured.num_samples} messages took {format_time(measured.minimum)}; "
-            "the delay cannot be emulated accurately on this host now.\n"
-            "  try again when the host is less busy, or use a cluster without delays"
+            "the delay cannot be emulated accurately on this machine now.\n"
+            "  try again when the machine is less busy, or use a cluster without delays"
         )
 
 

@@ -51,7 +51,7 @@ class SimulatedQueue(Queue):
             if not self._notifier.wait(deadline, "a queue"):
                 if self._items:
                     break
-                raise TimeoutError(f"nothing came before t = {deadline}")
+                raise TimeoutError(f"the queue was still empty at t = {deadline}")
         return self._items.popleft()
 
     def ready(self) -> bool:

@@ -386,7 +386,7 @@ class SimulatedContext(Context):
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         thread = self._scheduler.current_thread()
         if phase == "end" and self._state.overlap.factor:
-            # Only the rank's own transfers slow it down. Without any, it may go on with its tensors still in the cache.
+            # Only the rank's own transfers slow it down. Without any, it continues while its tensors are in the cache.
             shares_memory = self._state.has_spawned or bool(self._simulation.shared_tensors)
             if shares_memory or self._state.has_pending_communication():
                 self._scheduler.run_earlier_events()

@@ -174,7 +174,7 @@ class FailureExplainer:
         messages = [item for item in awaited if isinstance(item, PendingMessage) and not item.matched]
         if messages:
             return f"{messages[0].done}: the matching call is never made (check tag, group and peer)"
-        return "each waits for something that no rank will do"
+        return "every rank waits for an event that no other rank will trigger"
 
     def _likely_mismatch_cause(self, thread: SimThread) -> str:
         """Return the likely cause of a collective mismatch, or "" for a point-to-point mismatch."""

@@ -1,6 +1,6 @@
 """Advances each rank's virtual clock by the estimated device time of every operator it runs.
 
-Time is charged during the forward and backward passes, so computation that a program overlaps with communication is
+Time is added during the forward and backward passes, so computation that a program overlaps with communication is
 overlapped in the simulation too.
 
 On a device with asynchronous launches (`ComputeModel.is_async`), the host runs ahead: a thread's `host_time` is the
@@ -201,7 +201,7 @@ class OpTimingMode(DispatchMode):
         self.simulated_device = op_times.simulated_device
         self.ignores_transfers = costs.ignores_transfers
         self.suspended = False
-        """Whether this mode skips operators because their time is charged elsewhere."""
+        """Whether this mode skips operators because their time is added elsewhere."""
         self.op_log: OpLog | None = None
         """Receives the operators during a recording."""
         self.forward_trace: ForwardOpTrace | None = None

@@ -136,7 +136,7 @@ class SimulatedGroup(PythonProcessGroup):
         if call.op is not None:
             call.op = reduce_op_name(call.op)
             if call.op not in collective_results.SUPPORTED_REDUCE_OPS:
-                raise CollectiveMismatch(f"the reduction {call.op} of {call.kind} is not simulated, nor is it in gloo")
+                raise CollectiveMismatch(f"the reduction {call.op} of {call.kind} is not supported by the simulator")
         return self.enter(call)
 
     def enter(self, call: CollectiveCall) -> SimulatedWork:

@@ -47,7 +47,7 @@ def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
     if "compute" in emulation:
         devices = emulation["compute"]
         lines.append(
-            f"devices ({devices['model']}): {format_time(devices['charged'])} charged over all ranks, "
+            f"devices ({devices['model']}): {format_time(devices['estimated'])} estimated over all ranks, "
             f"{format_time(devices['slept'])} slept; sleeping was {format_time(devices['overslept'])} late, "
             f"computing {format_time(devices['compute_lag'])}"
         )

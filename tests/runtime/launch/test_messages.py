@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.runtime.launch.host_discovery import HostInfo, read_store_value
 from geartrain.runtime.launch.messages import decode_message, encode_message
+from geartrain.runtime.launch.node_discovery import NodeInfo, read_store_value
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.runtime.real.shared_memory import create_shared_tensor
 from geartrain.training.trace.rank_log import CommOp, RankLog
@@ -66,7 +66,7 @@ def test_ranks_do_not_unpickle_objects(tmp_path):
 @pytest.mark.parametrize("value", [pickle.dumps(print), b"[]", b'{"machine": 1}'])
 def test_invalid_store_value_is_a_configuration_error(value):
     with pytest.raises(ConfigurationError, match="invalid value"):
-        read_store_value({"key": value}, "key", HostInfo)
+        read_store_value({"key": value}, "key", NodeInfo)
 
 
 def test_store_cannot_redirect_shared_memory_to_another_file(tmp_path):

@@ -58,7 +58,7 @@ def test_two_process_calibration_is_plausible():
     assert set(flops) == {"fp64", "fp32", "bf16", "fp16"} and all(1e7 < rate < 1e14 for rate in flops.values())
     assert 1e8 < found.cluster.measured.reduction_bandwidth < 1e12
     assert found.cluster.measured.collective_seconds("all_reduce", 4) > 0 and len(found.predictions) == 7
-    sharing = found.cluster.measured.host_contention(2)
+    sharing = found.cluster.measured.node_contention(2)
     curve = found.cluster.measured.collective_time_curve("all_reduce", 2)
     assert 1 <= sharing.slowdown < 20 and 0 <= sharing.overlap_slowdown < 20 and 1e-6 <= curve.seconds(4096) < 1
     assert found.cluster.collectives == local_cluster().collectives

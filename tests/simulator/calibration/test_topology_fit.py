@@ -7,7 +7,7 @@ import pytest
 from geartrain.simulator.calibration.cluster_builder import CalibrationData
 from geartrain.simulator.calibration.collective_benchmark import collectives_to_benchmark
 from geartrain.simulator.calibration.device_benchmark import DeviceThroughput
-from geartrain.simulator.calibration.host_info import RankHostInfo
+from geartrain.simulator.calibration.node_info import RankNodeInfo
 from geartrain.simulator.calibration.p2p_benchmark import (
     PING_BYTES,
     MeasuredLink,
@@ -142,7 +142,7 @@ class FakeRunner:
 
 
 def make_data(site, hosts=("a", "a"), load=0.0, kind="cpu"):
-    around = [RankHostInfo((0, 1), host, 2, 1 << 30, load, "gloo", "", "2026-01-01") for host in hosts]
+    around = [RankNodeInfo((0, 1), host, 2, 1 << 30, load, "gloo", "", "2026-01-01") for host in hosts]
     device = DeviceThroughput(kind, 0, 1, {"fp32": 1e9}, 1e9, 1e9, 0.0, 0.0)
     return CalibrationData(site, around, [device, device], None)
 
@@ -151,14 +151,14 @@ def test_single_host_and_loopback_detection():
     assert make_data(FakeRunner()).is_loopback
     assert (
         not make_data(FakeRunner(), kind="accelerator").is_loopback
-        and make_data(FakeRunner(), kind="accelerator").is_single_host
+        and make_data(FakeRunner(), kind="accelerator").is_single_node
     )
-    assert not make_data(FakeRunner(shaped=True)).is_loopback and make_data(FakeRunner(shaped=True)).is_single_host
+    assert not make_data(FakeRunner(shaped=True)).is_loopback and make_data(FakeRunner(shaped=True)).is_single_node
     assert (
         make_data(FakeRunner(here=False)).is_loopback
-        and not make_data(FakeRunner(here=False), hosts=("a", "b")).is_single_host
+        and not make_data(FakeRunner(here=False), hosts=("a", "b")).is_single_node
     )
-    assert not make_data(FakeRunner(exact=True, shaped=True)).is_single_host
+    assert not make_data(FakeRunner(exact=True, shaped=True)).is_single_node
 
 
 def test_busy_host_adds_warning():

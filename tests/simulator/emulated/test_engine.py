@@ -95,12 +95,12 @@ def test_sleep_time_scales_with_device_speed():
     half = cluster(STAR.topology, overrides=Overrides(nodes=(NodeOverride(node=1, speed=0.5),)))
     record = run(engine_programs.time_compute_steps, on=half, compute=ConstantCompute(0.02))
     for rank, took in enumerate(record.results):
-        charged = 0.08 * (rank + 1)  # four operations of 20 ms, on the second node at half speed
-        assert charged * 0.99 <= min(took[:3]) <= charged + 0.06  # a busy host can only add time
+        estimated = 0.08 * (rank + 1)  # four operations of 20 ms, on the second node at half speed
+        assert estimated * 0.99 <= min(took[:3]) <= estimated + 0.06  # a busy host can only add time
         assert took[3] < 0.05, "what costs nothing is not slept for"
     stats = record.emulation["compute"]
-    assert stats["charged"] >= 3 * (0.08 + 0.16)
-    assert 0 < stats["slept"] <= stats["charged"]
+    assert stats["estimated"] >= 3 * (0.08 + 0.16)
+    assert 0 < stats["slept"] <= stats["estimated"]
     assert stats["overslept"] >= 0 and stats["compute_lag"] >= 0
 
 

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from geartrain.common.errors import ConfigurationError
 from geartrain.simulator.calibration.measurement import simulate_collectives
 from geartrain.simulator.cluster import Placement, load_cluster
-from geartrain.simulator.cluster.measurements import CollectiveTime, CollectiveTimeCurve, HostContention, Measurements
+from geartrain.simulator.cluster.measurements import CollectiveTime, CollectiveTimeCurve, Measurements, NodeContention
 from geartrain.simulator.network.collective_fit import fit_collective_time_curve
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -92,7 +92,7 @@ def test_measured_curve_sets_collective_time():
 
 
 def test_ranks_that_share_a_host_are_slower():
-    cluster = with_measured(contention=(HostContention(ranks=4, slowdown=2.5, overlap_slowdown=0.3),))
+    cluster = with_measured(contention=(NodeContention(ranks=4, slowdown=2.5, overlap_slowdown=0.3),))
     assert [Placement(cluster, ranks).speed(0) for ranks in (2, 4)] == [1.0, 0.4]
     assert [Placement(cluster, ranks).overlap_slowdown for ranks in (2, 4)] == [0.0, 0.3]
 

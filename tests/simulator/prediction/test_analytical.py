@@ -6,7 +6,7 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, TaskError
 from geartrain.simulator.cluster import LinkSpec
-from geartrain.simulator.cluster.measurements import HostContention, Measurements
+from geartrain.simulator.cluster.measurements import Measurements, NodeContention
 from geartrain.simulator.compute.models import ConstantCompute
 from geartrain.simulator.costs.cache import CostCache
 from geartrain.simulator.costs.model import CostModel
@@ -109,7 +109,7 @@ def test_memory_and_whether_it_fits():
 def test_overlapped_communication_slows_compute(how):
     spec = make_spec("ddp:bucket_size=4MiB")
     sharing = Measurements(
-        ranks=4, backend="gloo", contention=(HostContention(ranks=4, slowdown=1.0, overlap_slowdown=0.5),)
+        ranks=4, backend="gloo", contention=(NodeContention(ranks=4, slowdown=1.0, overlap_slowdown=0.5),)
     )
     shared = spec.cluster.model_copy(update={"measured": sharing})
     alone, together = how(spec), how(replace(spec, cluster=shared))

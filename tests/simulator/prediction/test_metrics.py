@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from geartrain.simulator.cluster import LinkSpec
-from geartrain.simulator.cluster.measurements import HostContention, Measurements
+from geartrain.simulator.cluster.measurements import Measurements, NodeContention
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.step_cost import Cost
@@ -37,7 +37,7 @@ AT_PEAK = 0.096  # 32 samples of 12 GFLOP on four devices of 1 TFLOP/s
     ],
 )
 def test_calibrated_overlap_slowdown_replaces_that_of_the_framework(machines, calibrated, simulated, seconds):
-    contention = HostContention(ranks=4, slowdown=1.0, overlap_slowdown=calibrated)
+    contention = NodeContention(ranks=4, slowdown=1.0, overlap_slowdown=calibrated)
     measured = Measurements(ranks=4, backend="gloo", contention=(contention,))
     spec = make_spec(
         cluster=machines.model_copy(update={"measured": measured}), framework="eager:overlap_slowdown=0.25"

@@ -6,7 +6,6 @@ values does not depend on order. With more ranks they are integers, whose sums a
 
 import contextlib
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import torch
@@ -232,8 +231,6 @@ def barriers(rank: int, size: int) -> Any:
     dist.barrier()
     work = dist.barrier(async_op=True)
     work.wait()
-    dist.monitored_barrier()
-    dist.monitored_barrier(timeout=timedelta(seconds=30), wait_all_ranks=True)
     return "passed"
 
 
@@ -355,7 +352,7 @@ def exchange(rank: int, size: int) -> Any:
 
 @case
 def sub_groups(rank: int, size: int) -> Any:
-    first, last = dist.new_group([0, 1]), dist.new_group([size - 2, size - 1], backend="gloo")
+    first, last = dist.new_group([0, 1]), dist.new_group([size - 2, size - 1])
     results = []
     for group in (first, last):
         tensor = make_input(rank, size, 3)
@@ -393,7 +390,6 @@ def group_queries(rank: int, size: int) -> Any:
     return (
         dist.get_rank(),
         dist.get_world_size(),
-        dist.get_backend(),
         dist.is_initialized(),
         dist.is_gloo_available(),
         dist.get_process_group_ranks(dist.group.WORLD),

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as checkpoint
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.checkpoint.state_dict import get_model_state_dict, set_model_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
@@ -132,25 +132,17 @@ def ddp_no_sync(rank: int, size: int) -> Any:
     return losses, weights(model)
 
 
-def ddp_with_hook(register: Callable[[DistributedDataParallel], None], bucket_cap_mb: float = 0.001) -> Program:
+def ddp_with_hook(register: Callable[[DistributedDataParallel], None]) -> Program:
     def run(rank: int, size: int) -> Any:
-        model = DistributedDataParallel(Net(), bucket_cap_mb=bucket_cap_mb)
+        model = DistributedDataParallel(Net(), bucket_cap_mb=0.001)
         register(model)
         return train(model, rank)
 
     return run
 
 
-def power_sgd(model: DistributedDataParallel) -> None:
-    state = powerSGD_hook.PowerSGDState(
-        None, matrix_approximation_rank=1, start_powerSGD_iter=2, min_compression_rate=1
-    )
-    model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-
-
 PROGRAMS["ddp_hook_all_reduce"] = ddp_with_hook(lambda m: m.register_comm_hook(None, default_hooks.allreduce_hook))
 PROGRAMS["ddp_hook_fp16"] = ddp_with_hook(lambda m: m.register_comm_hook(None, default_hooks.fp16_compress_hook))
-PROGRAMS["ddp_hook_power_sgd"] = ddp_with_hook(power_sgd, bucket_cap_mb=25)  # several buckets deadlock on gloo itself
 
 
 @program

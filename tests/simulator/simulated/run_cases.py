@@ -1,4 +1,4 @@
-"""Runs the test cases on one rank, of gloo or of the simulator."""
+"""Runs the test cases on one rank of gloo."""
 
 import traceback
 from typing import Any

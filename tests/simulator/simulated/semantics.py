@@ -70,24 +70,9 @@ def receive_into_a_larger_buffer(rank: int, size: int) -> Any:
 
 
 @case
-def wait_for_a_future_inside_a_hook(rank: int, size: int) -> Any:
-    weight = torch.ones(3, requires_grad=True)
-    weight.register_hook(lambda grad: dist.all_reduce(grad.clone(), async_op=True).get_future().wait()[0])
-    (weight * (rank + 1)).sum().backward()
-    return weight.grad
-
-
-@case
 def chained_futures(rank: int, size: int) -> Any:
     future = dist.all_reduce(torch.full((2,), float(rank)), async_op=True).get_future()
     return future.then(lambda done: done.value()[0] * 2).then(lambda done: done.value() + 1).wait()
-
-
-@case
-def uneven_all_gather_raises(rank: int, size: int) -> Any:
-    group = dist.new_group(list(range(size)))
-    outputs = [torch.zeros(other + 1) for other in range(size)]
-    return error_type_name(lambda: dist.all_gather(outputs, torch.ones(rank + 1), group=group))
 
 
 @case

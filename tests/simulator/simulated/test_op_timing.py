@@ -51,7 +51,7 @@ def test_addition_is_memory_bound():
     assert simulated(main) == [pytest.approx(3 * 4e6 / MEMORY_BANDWIDTH, rel=1e-9)]
 
 
-def test_forward_and_backward_are_charged_as_they_run():
+def test_forward_and_backward_are_timed_as_they_run():
     def main(ctx: Context) -> Any:
         layer = torch.nn.Linear(256, 256, bias=False)
         inputs = torch.zeros(64, 256, requires_grad=True)
@@ -132,7 +132,7 @@ def test_constant_counts_kernels_and_no_model_is_free():
     assert simulated(main, compute=None) == [0.0]
 
 
-def test_explicit_charges_take_time_and_uncharged_ops_do_not():
+def test_explicit_costs_take_time_and_untimed_ops_do_not():
     def main(ctx: Context) -> Any:
         compute_accounting.add_simulated_op_time(OpCost("pretended", flop=FLOPS, nbytes=0.0))
         earlier = ctx.clock.now()

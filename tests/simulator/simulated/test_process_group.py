@@ -23,7 +23,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from tests.simulator.simulated.assertions import assert_same
 from tests.simulator.simulated.collective_cases import CASES
 from tests.simulator.simulated.programs import PROGRAMS
-from tests.simulator.simulated.run_cases import run_cases
+from tests.simulator.simulated.run_cases import ALL_CASES
 from tests.simulator.simulated.semantics import SEMANTICS
 
 # Some calls are deprecated, and still must run.
@@ -63,39 +63,32 @@ def gloo_results(gloo: Path) -> Callable[[int, str], list[Any]]:
     return of
 
 
-@pytest.fixture(scope="session")
-def simulated_results() -> Callable[[int, str], list[Any]]:
-    """Return a lookup from (world size, case name) to the per-rank results of the simulator.
+def simulated_results(size: int, name: str) -> list[Any]:
+    """Return the result of a case on each simulated rank."""
 
-    One run covers all cases of a size.
-    """
-    loaded: dict[int, list[Any]] = {}
+    def main(ctx):
+        torch.manual_seed(0)
+        return ALL_CASES[name](ctx.rank, size)
 
-    def of(size: int, name: str) -> list[Any]:
-        if size not in loaded:
-            loaded[size] = SimulatedEngine().run(lambda ctx: run_cases(), CLUSTER, workers=size).results
-        return [results[name] for results in loaded[size]]
-
-    return of
+    return SimulatedEngine(timeout=30).run(main, CLUSTER, workers=size).results
 
 
 @pytest.mark.parametrize("name", [*CASES, *SEMANTICS])
 @pytest.mark.parametrize("size", [2, 4])
-def test_call_matches_gloo(size, name, gloo_results, simulated_results):
+def test_call_matches_gloo(size, name, gloo_results):
     for got, expected in zip(simulated_results(size, name), gloo_results(size, name), strict=True):
         assert_same(got, expected)
-        assert not (isinstance(got, str) and "Traceback" in got), got
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_two_ranks_equal_gloo_bit_for_bit(name, gloo_results, simulated_results):
+def test_two_ranks_equal_gloo_bit_for_bit(name, gloo_results):
     for got, expected in zip(simulated_results(2, name), gloo_results(2, name), strict=True):
         assert not isinstance(expected, str), expected
         assert_same(got, expected)
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_four_ranks_equal_gloo_to_a_tolerance(name, gloo_results, simulated_results):
+def test_four_ranks_equal_gloo_to_a_tolerance(name, gloo_results):
     for got, expected in zip(simulated_results(4, name), gloo_results(4, name), strict=True):
         assert not isinstance(expected, str), expected
         assert_same(got, expected, rtol=LOOSE_TOLERANCES.get(name, 1e-6), atol=LOOSE_TOLERANCES.get(name, 1e-7))

@@ -1,4 +1,4 @@
-"""The heartbeats between the processes of a launch, which end the job when a host freezes or drops off the network.
+"""The heartbeats between the processes of a launch, which end the job when a node freezes or drops off the network.
 
 Each process hosts an empty store of PyTorch's, whose server is a native thread. So it answers however busy the process
 is, even while an extension holds the GIL. The ranks form a ring, in which each asks the next one twice a second. One
@@ -15,9 +15,9 @@ from datetime import timedelta
 from typing import Any
 
 from geartrain.common.errors import RankFailed
-from geartrain.runtime.launch.host_discovery import source_address_for
 from geartrain.runtime.launch.launcher_env import LaunchEnv
 from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS, BoundTCPStore, create_server_store
+from geartrain.runtime.launch.node_discovery import source_address_for
 from geartrain.runtime.launch.watchdog.deadline import POLL_SECONDS, SILENCE_SECONDS
 from geartrain.runtime.launch.watchdog.traffic import TransferMeter, list_connections, shut_down_connections
 
@@ -42,11 +42,11 @@ class _WatchedServer:
     transfers: TransferMeter = field(default_factory=TransferMeter)
 
     def is_behind_busy_link(self) -> bool:
-        """Return whether the question is still on its way, while other data moves to or from the same host."""
-        busy_hosts = {connection.peer_address for connection in self.transfers.find_busy()}
+        """Return whether the question is still on its way, while other data moves to or from the same node."""
+        busy_nodes = {connection.peer_address for connection in self.transfers.find_busy()}
         for connection in list_connections():
             is_waiting = connection.peer_port == self.port and connection.awaits_acknowledgment
-            if is_waiting and connection.peer_address in busy_hosts:
+            if is_waiting and connection.peer_address in busy_nodes:
                 return True
         return False
 
@@ -142,7 +142,7 @@ class LivenessMonitor:
                 self._store_host.is_watched = False
 
     def _count_silence(self) -> None:
-        # Polls are counted instead of time, so that a job that was suspended as a whole goes on.
+        # Polls are counted instead of time, so that a job that was suspended as a whole continues.
         while self.error is None and not self._closed.wait(POLL_SECONDS):
             for peer in (self._next, self._store_host):
                 if not peer.is_watched:
@@ -162,7 +162,7 @@ class LivenessMonitor:
     def _declare_silent(self, rank: int) -> None:
         if self.error is None:
             self.error = RankFailed(
-                f"rank {rank} has sent no heartbeat for {SILENCE_SECONDS:g} s: its host is frozen, off or unreachable\n"
+                f"rank {rank} has sent no heartbeat for {SILENCE_SECONDS:g} s: its node is frozen, off or unreachable\n"
                 "  let the launcher restart the job, and resume it from its last checkpoint",
                 rank=rank,
             )

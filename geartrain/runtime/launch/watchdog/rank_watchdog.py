@@ -65,7 +65,7 @@ class RankWatchdog:
         self._cleanup.enter_context(handle_signals([signal.SIGURG], self._on_signal))
         threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
         if self._store is not None:
-            # A thread of its own, because a store on a frozen host never answers.
+            # A thread of its own, because a store on a frozen node never answers.
             sharing = threading.Thread(target=self._share_progress, name="progress", daemon=True)
             sharing.start()
             self._cleanup.callback(sharing.join, POLL_SECONDS)

@@ -27,7 +27,7 @@ class Connection:
 
     Attributes:
         num_bytes: Received so far, or sent and acknowledged.
-        awaits_acknowledgment: Whether the other host has yet to confirm something that was sent.
+        awaits_acknowledgment: Whether the other node has yet to confirm something that was sent.
     """
 
     descriptor: int

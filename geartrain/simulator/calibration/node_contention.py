@@ -1,4 +1,4 @@
-"""Measure how ranks on one host contend for cores and memory, during compute and collectives.
+"""Measure how ranks on one node contend for cores and memory, during compute and collectives.
 
     slowdown          = time of a compute round on all ranks at once / time of a round on one rank alone
     all-reduce        = time of a round followed by an all-reduce, on the slowest rank - concurrent round time
@@ -10,7 +10,7 @@ caches are cold, and a core may be asleep or running another rank. Back-to-back 
 Rounds without collectives use means rather than medians: with more ranks than cores, most operations run undisturbed
 and a few wait for a core.
 
-Results are medians over several trials, each started when the host is quiet (`calibration.cpu_load`).
+Results are medians over several repetitions, each started when the node is quiet (`calibration.cpu_load`).
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from geartrain.simulator.calibration.collective_benchmark import (
     broadcast_repeat_count,
     prepare_collective,
 )
-from geartrain.simulator.calibration.cpu_load import IdleHostWaiter
+from geartrain.simulator.calibration.cpu_load import IdleNodeWaiter
 from geartrain.simulator.calibration.measurement_budget import KiB, MeasurementBudget, MiB
-from geartrain.simulator.cluster.measurements import CollectiveTime, CollectiveTimeCurve, HostContention
+from geartrain.simulator.cluster.measurements import CollectiveTime, CollectiveTimeCurve, NodeContention
 from geartrain.simulator.network.collective_fit import fit_collective_time_curve
 from geartrain.training.core.context import Context
 
-_NUM_TRIALS = 5  # chosen, as are the following
+_NUM_REPETITIONS = 5  # chosen, as are the following
 _TIMEOUT_BUDGET_MULTIPLE = 100  # multiple of the time budget of one measurement
 # per compute round
 _MATMUL_ROWS = 256
@@ -50,7 +50,7 @@ _MAX_BYTES = 64 * MiB
 
 @dataclass(frozen=True)
 class ContentionTimings:
-    """One rank's timings, in seconds, from a benchmark of how ranks on one host slow each other down.
+    """One rank's timings, in seconds, from a benchmark of how ranks on one node slow each other down.
 
     Attributes:
         compute_bound_times: Mean time of an in-cache compute round, as (this rank alone, all ranks at once).
@@ -66,7 +66,7 @@ class ContentionTimings:
 
 @dataclass(frozen=True)
 class ContentionBenchmark:
-    """Callable for each rank that measures contention between the ranks of one host.
+    """Callable for each rank that measures contention between the ranks of one node.
 
     Args:
         measurement_budget: Measurement budget.
@@ -76,7 +76,7 @@ class ContentionBenchmark:
 
     def __call__(self, ctx: Context) -> list[ContentionTimings]:
         compute_round = _make_compute_bound_load()
-        idle_waiter = IdleHostWaiter(ctx, _TIMEOUT_BUDGET_MULTIPLE * self.measurement_budget.target_seconds)
+        idle_waiter = IdleNodeWaiter(ctx, _TIMEOUT_BUDGET_MULTIPLE * self.measurement_budget.target_seconds)
         collectives = {
             spec: prepare_collective(ctx, *spec)
             for spec in [
@@ -84,14 +84,14 @@ class ContentionBenchmark:
                 _OVERLAPPED_ALL_REDUCE,
             ]
         }
-        trials = []
-        for _ in range(_NUM_TRIALS):
+        repetitions = []
+        for _ in range(_NUM_REPETITIONS):
             round_times = self._time_solo_and_concurrent(ctx, compute_round, idle_waiter)
             after = {
                 spec: self._time_compute_then_collective(ctx, compute_round, collective, idle_waiter)
                 for spec, collective in collectives.items()
             }
-            trials.append(
+            repetitions.append(
                 ContentionTimings(
                     round_times,
                     after,
@@ -100,10 +100,10 @@ class ContentionBenchmark:
                     ),
                 )
             )
-        return trials
+        return repetitions
 
     def _time_solo_and_concurrent(
-        self, ctx: Context, run_round: Callable[[], object], idle_waiter: IdleHostWaiter
+        self, ctx: Context, run_round: Callable[[], object], idle_waiter: IdleNodeWaiter
     ) -> tuple[float, float]:
         """Return the mean seconds per call of `run_round`: with the other ranks idle, and with all running it."""
         alone = 0.0
@@ -128,7 +128,7 @@ class ContentionBenchmark:
         ctx: Context,
         run_round: Callable[[], object],
         collective: Callable[[], object],
-        idle_waiter: IdleHostWaiter,
+        idle_waiter: IdleNodeWaiter,
     ) -> list[float]:
         def time_round() -> float:
             begin = ctx.clock.now()
@@ -146,7 +146,7 @@ class ContentionBenchmark:
         return [time_round() for _ in range(num_repeats)]
 
     def _time_overlapped_all_reduce(
-        self, ctx: Context, run_round: Callable[[], object], num_repeats: int, idle_waiter: IdleHostWaiter
+        self, ctx: Context, run_round: Callable[[], object], num_repeats: int, idle_waiter: IdleNodeWaiter
     ) -> tuple[float, float]:
         tensor = torch.ones(_OVERLAPPED_ALL_REDUCE[1] // 4)
         idle_waiter.wait()
@@ -186,53 +186,58 @@ def _make_compute_bound_load() -> Callable[[], None]:
 
 
 def fit_contention(
-    trials_by_rank: Sequence[Sequence[ContentionTimings]],
-) -> tuple[HostContention, tuple[CollectiveTimeCurve, ...]]:
-    """Return how much the ranks of one host slow each other down, and their all-reduce time as a curve over size.
+    repetitions_by_rank: Sequence[Sequence[ContentionTimings]],
+) -> tuple[NodeContention, tuple[CollectiveTimeCurve, ...]]:
+    """Return how much the ranks of one node slow each other down, and their all-reduce time as a curve over size.
 
     The curve is omitted if too few sizes were measured.
 
     Args:
-        trials_by_rank: Result of `ContentionBenchmark` on each rank.
+        repetitions_by_rank: Result of `ContentionBenchmark` on each rank.
     """
-    trials = list(zip(*trials_by_rank, strict=True))
-    round_times = [statistics.fmean(rank_trial.compute_bound_times[1] for rank_trial in trial) for trial in trials]
-    pairs = list(zip(trials, round_times, strict=True))
+    repetitions = list(zip(*repetitions_by_rank, strict=True))
+    round_times = [
+        statistics.fmean(timings.compute_bound_times[1] for timings in repetition) for repetition in repetitions
+    ]
+    pairs = list(zip(repetitions, round_times, strict=True))
     added = {
         spec: max(
-            _MIN_SECONDS, statistics.median(_slowest_rank_time(trial, spec) - round_time for trial, round_time in pairs)
+            _MIN_SECONDS,
+            statistics.median(_slowest_rank_time(repetition, spec) - round_time for repetition, round_time in pairs),
         )
-        for spec in trials_by_rank[0][0].times_with_all_reduce
+        for spec in repetitions_by_rank[0][0].times_with_all_reduce
     }
     lost_compute = statistics.median(
         statistics.fmean(
-            rank_trial.overlapped_all_reduce_timing[0] - rank_trial.overlapped_all_reduce_timing[1] * round_time
-            for rank_trial in trial
+            timings.overlapped_all_reduce_timing[0] - timings.overlapped_all_reduce_timing[1] * round_time
+            for timings in repetition
         )
-        for trial, round_time in pairs
+        for repetition, round_time in pairs
     )
-    sharing = HostContention(
-        ranks=len(trials_by_rank),
-        slowdown=_concurrent_slowdown([rank_trial.compute_bound_times for trial in trials for rank_trial in trial]),
+    sharing = NodeContention(
+        ranks=len(repetitions_by_rank),
+        slowdown=_concurrent_slowdown(
+            [timings.compute_bound_times for repetition in repetitions for timings in repetition]
+        ),
         overlap_slowdown=max(0.0, lost_compute / added[_OVERLAPPED_ALL_REDUCE]),
     )
     times = [CollectiveTime(kind=kind, size=size, time=time, min_time=time) for (kind, size), time in added.items()]
     try:
-        return sharing, (fit_collective_time_curve("all_reduce", len(trials_by_rank), times),)
+        return sharing, (fit_collective_time_curve("all_reduce", len(repetitions_by_rank), times),)
     except ConfigurationError:
         return sharing, ()
 
 
 def _concurrent_slowdown(rounds: Sequence[tuple[float, float]]) -> float:
-    """Return compute time with all ranks of a host running divided by that of one rank alone, at least 1."""
+    """Return compute time with all ranks of a node running divided by that of one rank alone, at least 1."""
     return max(
         1.0, statistics.median(together for _, together in rounds) / statistics.median(alone for alone, _ in rounds)
     )
 
 
-def _slowest_rank_time(trial: Sequence[ContentionTimings], spec: CollectiveKindAndBytes) -> float:
+def _slowest_rank_time(repetition: Sequence[ContentionTimings], spec: CollectiveKindAndBytes) -> float:
     """Return the slowest rank's median seconds for a fixed compute load followed by the collective `spec`."""
     slowest: list[float] = [
-        max(repeat) for repeat in zip(*(rank_trial.times_with_all_reduce[spec] for rank_trial in trial), strict=True)
+        max(repeat) for repeat in zip(*(timings.times_with_all_reduce[spec] for timings in repetition), strict=True)
     ]
     return statistics.median(slowest)

@@ -6,15 +6,15 @@ from unittest import mock
 
 import pytest
 
-from geartrain.runtime.launch.host_discovery import (
-    HostInfo,
+from geartrain.runtime.launch.launcher_env import LaunchEnv
+from geartrain.runtime.launch.loopback import LOOPBACK_ENV, ipv4_interfaces
+from geartrain.runtime.launch.node_discovery import (
     LaunchTopology,
+    NodeInfo,
     assign_devices,
     assign_exclusive_devices,
     configure_network_interfaces,
 )
-from geartrain.runtime.launch.launcher_env import LaunchEnv
-from geartrain.runtime.launch.loopback import LOOPBACK_ENV, ipv4_interfaces
 from tests.printed_text import unwrapped
 from tests.runtime.launch.launching import free_port, srun
 
@@ -42,7 +42,7 @@ def make_topology(*devices, machines=("a", "a")):
         launcher="srun", rank=1, size=2, local_rank=None, local_size=None, address="127.0.0.1", port=29500
     )
     return LaunchTopology(
-        found, tuple(HostInfo(name, name, seen) for name, seen in zip(machines, devices, strict=True))
+        found, tuple(NodeInfo(name, name, seen) for name, seen in zip(machines, devices, strict=True))
     )
 
 
@@ -85,7 +85,7 @@ def test_multi_node_launch_avoids_loopback(named, used, monkeypatch):
         monkeypatch.delenv(name, raising=False)
         if named:
             monkeypatch.setenv(name, named)
-    monkeypatch.setattr("geartrain.runtime.launch.host_discovery.find_peer_interface", lambda together: "eth0")
+    monkeypatch.setattr("geartrain.runtime.launch.node_discovery.find_peer_interface", lambda together: "eth0")
     configure_network_interfaces(make_topology((), (), machines=("a", "b")))
     assert os.environ["GLOO_SOCKET_IFNAME"] == used
     assert os.environ.get("NCCL_SOCKET_IFNAME") == (named if named != "lo" else None)  # NCCL chooses by itself

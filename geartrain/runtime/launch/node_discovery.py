@@ -42,8 +42,8 @@ _POLL_SECONDS = 0.02
 
 
 @dataclass(frozen=True)
-class HostInfo:
-    """The host and devices of one process.
+class NodeInfo:
+    """The node and devices of one process.
 
     Attributes:
         machine: ID shared by exactly the processes that can reach each other over loopback.
@@ -58,8 +58,8 @@ class HostInfo:
     address: str = ""
 
 
-def local_host_info(address: str = "") -> HostInfo:
-    """Return the `HostInfo` of this process."""
+def local_node_info(address: str = "") -> NodeInfo:
+    """Return the `NodeInfo` of this process."""
     name = socket.gethostname()
     # Pods and emulated machines share a kernel, and copies of a virtual machine share its boot id.
     parts = [name]
@@ -67,7 +67,7 @@ def local_host_info(address: str = "") -> HostInfo:
         parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
     with suppress(FileNotFoundError):
         parts.append(os.readlink("/proc/self/ns/net"))
-    return HostInfo("/".join(parts), name, _cuda_device_ids(), address)
+    return NodeInfo("/".join(parts), name, _cuda_device_ids(), address)
 
 
 def _cuda_device_ids() -> tuple[str, ...]:
@@ -78,16 +78,16 @@ def _cuda_device_ids() -> tuple[str, ...]:
 
 @dataclass(frozen=True)
 class LaunchTopology:
-    """The hosts and devices of all processes in a launch, as returned by `rendezvous_processes`."""
+    """The nodes and devices of all processes in a launch, as returned by `rendezvous_processes`."""
 
     env: LaunchEnv
-    host_infos: tuple[HostInfo, ...]
+    node_infos: tuple[NodeInfo, ...]
 
     @cached_property
     def machine_by_rank(self) -> tuple[int, ...]:
         """The machine of each rank, numbered in the order of their first ranks."""
-        ids = list(dict.fromkeys(info.machine for info in self.host_infos))
-        return tuple(ids.index(info.machine) for info in self.host_infos)
+        ids = list(dict.fromkeys(info.machine for info in self.node_infos))
+        return tuple(ids.index(info.machine) for info in self.node_infos)
 
     @property
     def num_machines(self) -> int:
@@ -96,11 +96,11 @@ class LaunchTopology:
     @cached_property
     def cuda_index_by_rank(self) -> tuple[int | None, ...]:
         """The local CUDA index assigned to each rank, or None if no device is free."""
-        return assign_exclusive_devices(self.machine_by_rank, [info.devices for info in self.host_infos])
+        return assign_exclusive_devices(self.machine_by_rank, [info.devices for info in self.node_infos])
 
     def assign_devices(self, num_workers: int, num_ranks: int) -> tuple[int | None, ...]:
         """Return the CUDA indices for a run on the first `num_ranks` processes; see `assign_devices`."""
-        visible = [info.devices for info in self.host_infos[:num_ranks]]
+        visible = [info.devices for info in self.node_infos[:num_ranks]]
         return assign_devices(num_workers, self.machine_by_rank[:num_ranks], visible)
 
     @property
@@ -120,18 +120,18 @@ class LaunchTopology:
         """Return a one-line summary of the processes, nodes and devices."""
         size = self.env.size
         machines = self.num_machines
-        where = f"on {machines} machines" if machines > 1 else f"on {self.host_infos[0].name}"
+        where = f"on {machines} machines" if machines > 1 else f"on {self.node_infos[0].name}"
         processes = "1 process" if size == 1 else f"{size} processes"
         return f"{processes} {where}, started by {self.env.launcher}; {self._describe_devices()}"
 
     def _describe_devices(self) -> str:
         if self.all_on_cuda:
             return "each has its own CUDA device"
-        if not any(info.devices for info in self.host_infos):
+        if not any(info.devices for info in self.node_infos):
             return "no CUDA device is visible, so all compute on the CPU"
         machine = self.machine_by_rank[self.cuda_index_by_rank.index(None)]
         local_peers = [
-            info for info, node in zip(self.host_infos, self.machine_by_rank, strict=True) if node == machine
+            info for info, node in zip(self.node_infos, self.machine_by_rank, strict=True) if node == machine
         ]
         visible = len({device for info in local_peers for device in info.devices})
         return (
@@ -187,12 +187,12 @@ def rendezvous_processes(env: LaunchEnv, timeout: float = RENDEZVOUS_TIMEOUT) ->
         store = _connect_store(env, timedelta(seconds=timeout))
     except (RuntimeError, OSError) as error:
         raise ConfigurationError(_connection_error_message(env, error)) from error
-    info = local_host_info("" if env.rank == 0 else source_address_for(env.address, env.port))
+    info = local_node_info("" if env.rank == 0 else source_address_for(env.address, env.port))
     if env.rank == 0:
         store = _open_attempt(store, env, info)
     else:
         store = _join_attempt(store, env, info, timeout)
-    infos = read_store_value(store, "hosts", list[HostInfo])
+    infos = read_store_value(store, "nodes", list[NodeInfo])
     if len(infos) != env.size:
         raise ConfigurationError(
             f"the launch on port {env.port} has {len(infos)} processes, but process {env.rank} expects {env.size}.\n"
@@ -203,26 +203,26 @@ def rendezvous_processes(env: LaunchEnv, timeout: float = RENDEZVOUS_TIMEOUT) ->
     return store, topology
 
 
-def _open_attempt(root: Any, env: LaunchEnv, info: HostInfo) -> Any:
-    """Announce a new prefix, list all hosts under it, and return the store with that prefix."""
+def _open_attempt(root: Any, env: LaunchEnv, info: NodeInfo) -> Any:
+    """Announce a new prefix, list all nodes under it, and return the store with that prefix."""
     prefix = f"geartrain/{uuid.uuid4().hex}"
     root.set(_ATTEMPT_KEY, json.dumps(prefix))
     store = make_prefix_store(root, prefix)
-    others = [_wait_for_host_info(store, env, rank) for rank in range(1, env.size)]
-    store.set("hosts", json.dumps([asdict(info), *(asdict(other) for other, _ in others)]))
+    others = [_wait_for_node_info(store, env, rank) for rank in range(1, env.size)]
+    store.set("nodes", json.dumps([asdict(info), *(asdict(other) for other, _ in others)]))
     for _, token in others:
         store.set(f"admitted/{token}", "")
     return store
 
 
-def _join_attempt(root: Any, env: LaunchEnv, info: HostInfo, timeout: float) -> Any:
+def _join_attempt(root: Any, env: LaunchEnv, info: NodeInfo, timeout: float) -> Any:
     """Return the store with the prefix of a live rank 0, which proves that by repeating this process's token."""
     token = uuid.uuid4().hex
     deadline = time.monotonic() + timeout
     with suppress(RuntimeError):  # the store has gone
         while time.monotonic() < deadline:
             store = make_prefix_store(root, read_store_value(root, _ATTEMPT_KEY, str))
-            store.set(f"host/{env.rank}", json.dumps([asdict(info), token]))
+            store.set(f"node/{env.rank}", json.dumps([asdict(info), token]))
             time.sleep(_POLL_SECONDS)
             if store.check([f"admitted/{token}"]):
                 return store
@@ -256,15 +256,15 @@ def _connect_store(env: LaunchEnv, timeout: timedelta) -> Any:
     return next(iter(rendezvous("env://", env.rank, env.size, timeout=timeout)))[0]
 
 
-def _wait_for_host_info(store: Any, env: LaunchEnv, rank: int) -> tuple[HostInfo, str]:
+def _wait_for_node_info(store: Any, env: LaunchEnv, rank: int) -> tuple[NodeInfo, str]:
     try:
-        store.wait([f"host/{rank}"])
+        store.wait([f"node/{rank}"])
     except RuntimeError as error:
         raise ConfigurationError(
             f"process {rank} of {env.size} did not join; its output, or its launcher's, may say why.\n"
             f"  its machine must be able to reach {env.address}, port {env.port}"
         ) from error
-    return read_store_value(store, f"host/{rank}", tuple[HostInfo, str])
+    return read_store_value(store, f"node/{rank}", tuple[NodeInfo, str])
 
 
 def _connection_error_message(env: LaunchEnv, error: Exception) -> str:
@@ -305,8 +305,8 @@ def find_peer_interface(topology: LaunchTopology) -> str | None:
     rank = topology.env.rank
     machines = topology.machine_by_rank
     if machines[rank] != machines[0]:
-        return interface_with_address(topology.host_infos[rank].address)
-    other = next(info for info, machine in zip(topology.host_infos, machines, strict=True) if machine != machines[0])
+        return interface_with_address(topology.node_infos[rank].address)
+    other = next(info for info, machine in zip(topology.node_infos, machines, strict=True) if machine != machines[0])
     return interface_with_address(source_address_for(other.address, topology.env.port)) if other.address else None
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from geartrain.simulator.calibration import cpu_load
-from geartrain.simulator.calibration.cpu_load import IdleHostWaiter
-from geartrain.simulator.calibration.host_contention import ContentionTimings, fit_contention
+from geartrain.simulator.calibration.cpu_load import IdleNodeWaiter
+from geartrain.simulator.calibration.node_contention import ContentionTimings, fit_contention
 
 OVERLAPPED = ("all_reduce", 16 << 20)
 SIZES = [1 << k for k in range(11, 27, 3)]
@@ -41,21 +41,21 @@ def test_curve_follows_slowest_rank():
 def fake_probe_times(monkeypatch, *seconds):
     """Make each probe of the host return the next of `seconds`."""
     left = list(seconds)
-    monkeypatch.setattr(IdleHostWaiter, "_time_matmul", lambda self: left.pop(0))
+    monkeypatch.setattr(IdleNodeWaiter, "_time_matmul", lambda self: left.pop(0))
     monkeypatch.setattr(cpu_load, "_POLL_INTERVAL", 0.0)
     return left
 
 
 def test_waits_until_the_host_is_as_fast_as_it_was(monkeypatch):
     left = fake_probe_times(monkeypatch, 1.0, 2.0, 1.9, 1.2, 5.0)
-    still = IdleHostWaiter()
+    still = IdleNodeWaiter()
     still.wait()
     assert left == [5.0]
 
 
 def test_wait_stops_at_timeout(monkeypatch):
     left = fake_probe_times(monkeypatch, 1.0, 2.0, 2.0, 2.0)
-    still = IdleHostWaiter(timeout=0.0)
+    still = IdleNodeWaiter(timeout=0.0)
     still.wait()
     still.wait()
     assert left == [2.0]
@@ -63,7 +63,7 @@ def test_wait_stops_at_timeout(monkeypatch):
 
 def test_consistently_slow_host_counts_as_quiet(monkeypatch):
     left = fake_probe_times(monkeypatch, 2.0, 2.1, 1.9, 2.2)
-    still = IdleHostWaiter()
+    still = IdleNodeWaiter()
     for _ in range(3):
         still.wait()
     assert left == []

@@ -15,8 +15,8 @@ from geartrain.training.core.context import Context
 
 
 @dataclass(frozen=True)
-class RankHostInfo:
-    """Host information collected by one rank.
+class RankNodeInfo:
+    """Node information collected by one rank.
 
     Attributes:
         nodes: Node index of every rank.
@@ -38,10 +38,10 @@ class RankHostInfo:
     date: str
 
 
-def collect_host_info(ctx: Context) -> RankHostInfo:
-    """Return information about the host of this rank."""
+def collect_node_info(ctx: Context) -> RankNodeInfo:
+    """Return information about the node of this rank."""
     memory = psutil.virtual_memory().total
-    return RankHostInfo(
+    return RankNodeInfo(
         nodes=ctx.nodes,
         host=platform.node(),
         cores=os.cpu_count() or 1,
