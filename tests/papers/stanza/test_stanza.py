@@ -71,7 +71,7 @@ def alexnet_cost(text, bandwidth, workers=8):
 def test_pays_only_on_slow_networks(bandwidth, pays):
     cost = alexnet_cost("stanza", bandwidth)
     assert (cost.step_time < alexnet_cost("parameter_server", bandwidth).step_time) == pays
-    assert ("does not pay" not in cost.notes[0]) == pays
+    assert ("is no faster" not in cost.notes[0]) == pays
 
 
 def test_incast_makes_several_dense_workers_fastest_on_many_ranks():
