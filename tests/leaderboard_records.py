@@ -11,12 +11,12 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from geartrain.common.progress_bar import make_progress
 from geartrain.papers.shared.leaderboard.jobs import JOBS, Job, PredictedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
 from geartrain.papers.shared.leaderboard.update import empty_record, run_job, save_job, what_changed
 from geartrain.papers.shared.saved_runs import saved_runs_folder
 from geartrain.papers.standings import leaderboard_methods
+from geartrain.simulator.progress_display import make_progress
 from tests.paper_records import LOCKS, write_pages
 
 

@@ -14,7 +14,6 @@ from filelock import FileLock, Timeout
 from pydantic import TypeAdapter
 
 from geartrain.common.output_files import write_files_atomically
-from geartrain.common.progress_bar import make_progress
 from geartrain.papers.catalog import (
     find_paper,
     record_path,
@@ -26,6 +25,7 @@ from geartrain.papers.result import Reproduction
 from geartrain.papers.shared.fingerprint import changed_values
 from geartrain.papers.shared.lab import Lab
 from geartrain.papers.shared.saved_runs import saved_runs_folder
+from geartrain.simulator.progress_display import make_progress
 from geartrain.training.trace.run_files import pretty_json
 from tests import paper_docs, strategy_docs
 from tests.docs.pages import PAGES

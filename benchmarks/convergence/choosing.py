@@ -18,9 +18,9 @@ from typing import Any
 import geartrain as gt
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.convergence.choice_jobs import MODELS, Model, clusters, write_lora_texts
-from geartrain.common.progress_bar import ProgressUpdate
-from geartrain.common.progress_reporter import NullProgress
 from geartrain.run.options import RunOptions
+from geartrain.simulator.progress_display import ProgressUpdate
+from geartrain.simulator.progress_reporter import NullProgress
 from geartrain.tuning.compare.compare import build_grid
 from geartrain.tuning.compare.runner import run_grid
 

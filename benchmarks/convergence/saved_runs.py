@@ -13,8 +13,8 @@ from dataclasses import asdict, dataclass, replace
 import geartrain as gt
 from benchmarks.common.results import ROOT
 from benchmarks.common.tasks import cpu_cluster
-from geartrain.common.progress_reporter import NullProgress
 from geartrain.run.options import RunOptions
+from geartrain.simulator.progress_reporter import NullProgress
 from geartrain.tasks.registry import get_task
 from geartrain.tuning.compare.compare import build_grid
 from geartrain.tuning.compare.runner import run_grid

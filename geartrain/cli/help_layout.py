@@ -20,7 +20,7 @@ _OPTION_GROUPS = {
         "lr-scale lr-scales"
     ),
     "Goals": "target-loss target-metric max-time budget min-efficiency",
-    "Evaluation": "evaluate evaluate-every keep-best charge-evaluation",
+    "Evaluation": "evaluate evaluate-every keep-best count-evaluation",
     "Timing": "compute simulate measured-step-time",
     "Resuming and failures": "checkpoint-every keep-checkpoints background-checkpoints resume trust timeout",
     "Output": "out to log-to log-every emit plot keep-models profile trace overwrite details json verbose",

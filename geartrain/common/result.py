@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import io
-import pkgutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -21,7 +20,7 @@ from geartrain.common.output_files import (
     write_files_atomically,
     write_files_into_folder,
 )
-from geartrain.common.parts import part_entry_points
+from geartrain.common.parts import load_entry_point
 from geartrain.common.table_format import print_table
 from geartrain.common.terminal_text import wrap_text
 
@@ -181,13 +180,12 @@ def load_renderer(name: Literal["html_fragment", "html_page", "latex_table", "tr
     Raises:
         ConfigurationError: If only the training library is installed.
     """
-    reference = part_entry_points("geartrain.renderers").get(name)
-    if reference is None:
+    renderer: Callable[..., str] | None = load_entry_point("geartrain.renderers", name)
+    if renderer is None:
         raise ConfigurationError(
             "HTML and LaTeX output need geartrain's reports, which this installation does not include\n"
             "  install the complete package, or use print(result) or result.as_json()"
         )
-    renderer: Callable[..., str] = pkgutil.resolve_name(reference)
     return renderer
 
 

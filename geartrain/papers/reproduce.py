@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.papers.catalog import find_paper, recorded_result, run_experiment
 from geartrain.papers.result import Reproduction
+from geartrain.simulator.progress_display import ProgressOption, make_progress
 
 
 def reproduce(

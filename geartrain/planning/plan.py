@@ -15,7 +15,6 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.common.garbage_collection import collect_garbage_less_often
 from geartrain.common.options import Option
-from geartrain.common.progress_bar import ProgressOption, ProgressUpdate
 from geartrain.common.units import format_memory
 from geartrain.planning.emit.registry import render_config_files
 from geartrain.planning.export import ModelAndClusterNames
@@ -43,6 +42,7 @@ from geartrain.run.config import takes_fields_of
 from geartrain.simulator.cluster import Cluster, typical_cluster
 from geartrain.simulator.cluster.gpu_prices import list_priced_gpus, resolve_prices
 from geartrain.simulator.prediction.bottleneck_types import MemoryRemedy
+from geartrain.simulator.progress_display import ProgressOption, ProgressUpdate
 from geartrain.simulator.runs import arguments
 
 _DEFAULT_CLUSTER = "ethernet-10g"

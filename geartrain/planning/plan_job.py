@@ -7,10 +7,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
-from geartrain.common.amounts import parse_dollars
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.options import Option
-from geartrain.common.progress_bar import ProgressOption
 from geartrain.planning.batch_size import allowed_local_batch_sizes, default_lm_batch_size
 from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
 from geartrain.planning.job import JobConfig
@@ -28,7 +26,9 @@ from geartrain.planning.settings import (
 )
 from geartrain.planning.types import PlanRequest
 from geartrain.simulator.cluster import Cluster, Placement, typical_cluster
+from geartrain.simulator.cluster.amounts import parse_dollars
 from geartrain.simulator.cluster.gpu_prices import PricesLike
+from geartrain.simulator.progress_display import ProgressOption
 from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.simulator.runs.run import Run

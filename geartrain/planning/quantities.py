@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from geartrain.common.amounts import NUMBER_PATTERN, parse_amount
 from geartrain.common.errors import ConfigurationError, UnitError
 from geartrain.common.options import Option
+from geartrain.simulator.cluster.amounts import NUMBER_PATTERN, parse_amount
 
 _SLURM_TIME = r"(?:(\d+)-)?(\d+):(\d\d):(\d\d)"  # "1:30" may mean hours or minutes
 _SECONDS_BY_UNIT = {

@@ -50,7 +50,7 @@ class SavedGrid(BaseModel):
         runs: Each run by the name of its folder, in order.
     """
 
-    format: Literal[3] = 3
+    format: Literal[4] = 4
     arguments: ArgumentsSchema
     restorable: bool = False
     files: dict[str, str]

@@ -78,7 +78,7 @@ class ArgumentsSchema(TypedDict, total=False):
     target_loss: FiniteFloat | None
     target_metric: FiniteFloat | None
     evaluate_every: int
-    charge_evaluation: bool
+    count_evaluation: bool
     checkpoint_every: int
     keep_models: bool
     device: str | None

@@ -36,7 +36,7 @@ class RunOptions(TrainingOptions):
         seed_varies: Whether a comparison repeats the run with other seeds.
         batch_varies, given_steps, schedule_steps: See `RunSetup`.
         is_one_worker: Whether a comparison has added the run to see if more workers are faster; see `ONE_WORKER`.
-        charge_evaluation, target_loss, target_metric: See `geartrain.compare`.
+        count_evaluation, target_loss, target_metric: See `geartrain.compare`.
     """
 
     # Narrower types than the user may give.
@@ -53,7 +53,7 @@ class RunOptions(TrainingOptions):
     given_steps: int | None = None
     schedule_steps: int | None = None
     is_one_worker: bool = False
-    charge_evaluation: bool = False
+    count_evaluation: bool = False
     target_loss: float | None = None
     target_metric: float | None = None
 
@@ -91,10 +91,10 @@ class RunOptions(TrainingOptions):
         self._check_retention()
         for name in ("target_loss", "target_metric"):
             check_target(name, getattr(self, name))
-        if self.charge_evaluation and self.targets is None:
+        if self.count_evaluation and self.targets is None:
             raise ConfigurationError(
                 "{} has no effect without {} or {}",
-                Option("charge_evaluation", True),
+                Option("count_evaluation", True),
                 Option("target_metric"),
                 Option("evaluate_every"),
             )
@@ -175,7 +175,7 @@ class RunOptions(TrainingOptions):
             loss=self.target_loss,
             metric=self.target_metric,
             evaluate_every=self.evaluate_every,
-            charge_evaluation=self.charge_evaluation,
+            count_evaluation=self.count_evaluation,
             evaluate_last_step=self.keep_best is not None,
         )
 

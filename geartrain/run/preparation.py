@@ -215,7 +215,7 @@ def describe_run(run: BaseRun, options: RunOptions, backend: Backend, command: R
         **location.config,
         "services": [service.name for service in strategy.roles(run.workers).services],
         "evaluate_every": options.evaluate_every,
-        "charge_evaluation": options.charge_evaluation,
+        "count_evaluation": options.count_evaluation,
         "checkpoint_every": options.checkpoint_every,
         "keep_model": options.keep_model,
     }

@@ -31,7 +31,7 @@ class StoppingTargets:
         loss: Stop when the evaluation loss is at most this.
         metric: Stop when the task's main metric is at least this (at most, if it is in `Task.lower_is_better`).
         evaluate_every: Steps between evaluations; see `evaluates_after`.
-        charge_evaluation: Count evaluation time. Otherwise it takes no virtual time; on a real clock all workers pause
+        count_evaluation: Count evaluation time. Otherwise it takes no virtual time; on a real clock all workers pause
             for it, and it is excluded from the time to target.
         evaluate_last_step: Evaluate after the last step even if it does not end an interval.
     """
@@ -39,7 +39,7 @@ class StoppingTargets:
     loss: float | None = None
     metric: float | None = None
     evaluate_every: int = 0
-    charge_evaluation: bool = False
+    count_evaluation: bool = False
     evaluate_last_step: bool = False
 
     def __post_init__(self) -> None:

@@ -392,7 +392,7 @@ class _WorkerLoop:
         self._targets = trainer.targets or StoppingTargets()
         self._trainer = trainer
         self._worker = worker
-        self._clock = LoopClock(ctx, times_evaluation=self._targets.charge_evaluation)
+        self._clock = LoopClock(ctx, times_evaluation=self._targets.count_evaluation)
 
         self._batch_sizes = batch_sizes
         with untimed():  # only the first rank in a process loads the dataset, so do not count that time

@@ -51,7 +51,7 @@ def test_version(capsys):
         ([*BASE, "--out", "/proc/none"], TaskError, ["out"]),
         ([*BASE, "--checkpoint-every", "5"], ConfigurationError, ["checkpoint_every", "out"]),
         ([*BASE, "--evaluate-every", "-1"], ConfigurationError, ["evaluate_every"]),
-        ([*BASE, "--charge-evaluation"], ConfigurationError, ["charge_evaluation", "target_metric", "evaluate_every"]),
+        ([*BASE, "--count-evaluation"], ConfigurationError, ["count_evaluation", "target_metric", "evaluate_every"]),
         ([*BASE, "--jobs", "0"], ConfigurationError, ["jobs"]),
         ([*BASE, "--engine", "real", "--jobs", "2"], ConfigurationError, ["jobs"]),
         (
@@ -67,10 +67,10 @@ def test_invalid_comparison_is_rejected(args, error_type, named):
 
 
 def test_user_error_prints_one_message_with_flags(capsys):
-    code, out, err = run_cli(capsys, *BASE, "--charge-evaluation")
+    code, out, err = run_cli(capsys, *BASE, "--count-evaluation")
     assert (code, out) == (2, "")
     assert unwrapped(err) == (
-        "ConfigurationError: --charge-evaluation has no effect without --target-metric or --evaluate-every"
+        "ConfigurationError: --count-evaluation has no effect without --target-metric or --evaluate-every"
     )
 
 

@@ -58,7 +58,7 @@ FLAGS = {
         "--batch",
         "--batch-split",
         "--budget",
-        "--charge-evaluation",
+        "--count-evaluation",
         "--checkpoint-every",
         "--cluster",
         "--compute",

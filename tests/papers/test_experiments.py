@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 import geartrain as gt
-from geartrain.common.progress_bar import make_progress
 from geartrain.papers import readme
 from geartrain.papers.catalog import record_path, recorded_fingerprint, recorded_verdicts, run_experiment
 from geartrain.papers.readme import paper_names
 from geartrain.papers.result import Reproduction
 from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.simulator.progress_display import make_progress
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.cli.calls import run_cli
 from tests.paper_fingerprints import explain_changes, run_short_form

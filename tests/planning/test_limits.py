@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import geartrain as gt
-from geartrain.common.amounts import parse_dollars
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.planning.limits import WIDE_RANGE_REASON, Limits, choose_job, explain_rejected_hardware
 from geartrain.planning.quantities import parse_deadline
 from geartrain.planning.rental_cost import SAME_COST_RATIO
+from geartrain.simulator.cluster.amounts import parse_dollars
 from geartrain.simulator.cluster.gpu_prices import load_list_prices
 from geartrain.simulator.prediction.error_range import ErrorRange
 

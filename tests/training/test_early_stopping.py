@@ -129,7 +129,7 @@ def test_monitoring_takes_no_virtual_time():
 
 def test_evaluation_takes_time_only_if_charged():
     free, charged = (
-        run("ddp", StoppingTargets(metric=0.0, evaluate_every=2, charge_evaluation=charge)) for charge in (False, True)
+        run("ddp", StoppingTargets(metric=0.0, evaluate_every=2, count_evaluation=count)) for count in (False, True)
     )
     times = [record.results[1].time_to_target for record in (free, charged)]
     assert [len(record.results[1].losses) for record in (free, charged)] == [3, 3]

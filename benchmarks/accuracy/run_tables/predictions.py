@@ -10,8 +10,8 @@ from typing import Any
 from benchmarks.accuracy.run_tables.columns import CsvRow, RunSettings, unknown_columns
 from benchmarks.accuracy.run_tables.row_spec import build_run_spec
 from geartrain.common.errors import GeartrainError
-from geartrain.common.progress_reporter import NullProgress, ProgressReporter
 from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.simulator.rank_memory import MemoryVerdict, most_memory_constrained_rank
 
 _CACHE_FRIENDLY_ORDER = ("model", "seq", "precision", "tuning", "attention", "framework", "device", "gpus", "tp", "pp")

@@ -172,8 +172,8 @@ def compare(
             show_default=False,
         ),
     ] = 0,
-    charge_evaluation: Annotated[
-        bool, typer.Option("--charge-evaluation", help="Count evaluation time as training time.")
+    count_evaluation: Annotated[
+        bool, typer.Option("--count-evaluation", help="Count evaluation time as training time.")
     ] = False,
     jobs: Annotated[
         int | None,
@@ -229,7 +229,7 @@ def compare(
         "target_loss": target_loss,
         "target_metric": target_metric,
         "evaluate_every": evaluate_every,
-        "charge_evaluation": charge_evaluation,
+        "count_evaluation": count_evaluation,
         "checkpoint_every": checkpoint_every,
         "keep_models": keep_models,
         "device": device,

@@ -10,7 +10,6 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.number_format import format_duration
 from geartrain.common.options import Option, join_options
-from geartrain.common.progress_bar import ProgressOption
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.common.terminal_text import wrap_text
@@ -31,6 +30,7 @@ from geartrain.planning.search import search
 from geartrain.planning.types import Plan
 from geartrain.run.arguments import argument_type_error, require_int
 from geartrain.run.config import option_values, takes_fields_of
+from geartrain.simulator.progress_display import ProgressOption
 from geartrain.simulator.runs import arguments
 from geartrain.training.trace.run_files import pretty_json
 

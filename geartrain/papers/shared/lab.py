@@ -19,7 +19,6 @@ from typing import Literal, TypeVar
 from geartrain.common.errors import RunError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.number_format import format_workers
-from geartrain.common.progress_reporter import NullProgress, ProgressReporter
 from geartrain.papers.shared.fingerprint import option_values, run_values, shorten, strategy_fingerprint, task_values
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.planning.types import PlanRequest
@@ -32,6 +31,7 @@ from geartrain.simulator.prediction.analytical import estimate_step_cost
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import simulate
+from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_cluster, resolve_workload
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse

@@ -12,7 +12,6 @@ from pathlib import Path
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.options import Option
-from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.planning.job import JobConfig
 from geartrain.planning.predict.prediction_list import Predictions, predict_all
 from geartrain.planning.predict.rescaling import rescale_to_measurement
@@ -22,6 +21,7 @@ from geartrain.run.config import takes_fields_of
 from geartrain.simulator.cluster import typical_cluster
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.progress_display import ProgressOption, make_progress
 from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.run import expand_run_grid, to_run_specs
 from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config

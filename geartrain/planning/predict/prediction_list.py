@@ -9,7 +9,6 @@ from typing import Any
 
 from geartrain.common.errors import GeartrainError
 from geartrain.common.parts import part_entry_points
-from geartrain.common.progress_reporter import NullProgress, ProgressReporter
 from geartrain.common.result import DisplayItem, Result, as_csv, render_result_page
 from geartrain.planning.predict.bottleneck import explain_bottleneck
 from geartrain.planning.predict.memory_remedy import find_memory_remedies
@@ -17,6 +16,7 @@ from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.estimate import predict_one
 from geartrain.simulator.prediction.prediction import Prediction, prediction_display_items
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.strategies import parse_list
 from geartrain.training.trace.run_files import pretty_json
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.common.progress_bar import make_progress
 from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.planning.predict.predict import PredictOptions, build_prediction_specs
 from geartrain.planning.predict.prediction_list import REGISTERED_ALTERNATIVES
@@ -23,6 +22,7 @@ from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.assumptions import describe_assumptions
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import simulate as predict_by_simulation
+from geartrain.simulator.progress_display import make_progress
 from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import WorkloadLike
 from geartrain.training.core.framework import FrameworkSpec

@@ -11,7 +11,6 @@ from pathlib import Path
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
 from geartrain.common.options import Option, Placeholder
-from geartrain.common.progress_bar import ProgressOption
 from geartrain.common.units import parse_size
 from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.runtime.real.engine import RealEngine
@@ -32,9 +31,10 @@ from geartrain.simulator.calibration.result import Calibration
 from geartrain.simulator.calibration.stages import stage_progress
 from geartrain.simulator.cluster import Cluster, Placement, load_cluster, local_cluster
 from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.emulation_accuracy import describe_emulation_accuracy
 from geartrain.simulator.engine import RealEngineAdapter
+from geartrain.simulator.progress_display import ProgressOption
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.trace.emulation_accuracy import describe_emulation_accuracy
 
 _ENGINES = ("real", "emulated", "simulated")
 _DEFAULT_SIZES = "4 KiB,64 KiB,1 MiB,16 MiB"

@@ -12,7 +12,6 @@ from rich.table import Table
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.common.progress_bar import ProgressOption
 from geartrain.common.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.common.table_format import table_from_rows
 from geartrain.common.units import format_bandwidth, format_flops, format_time
@@ -22,6 +21,7 @@ from geartrain.simulator.calibration.stages import stage_progress
 from geartrain.simulator.calibration.trace_import import profile_from_trace
 from geartrain.simulator.cluster.device import load_device
 from geartrain.simulator.compute.device_profile import DeviceProfile
+from geartrain.simulator.progress_display import ProgressOption
 
 _NUM_KERNEL_STAGES = 3
 

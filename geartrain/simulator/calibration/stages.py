@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from geartrain.common.progress_bar import ProgressOption, make_progress
+from geartrain.simulator.progress_display import ProgressOption, make_progress
 
 StageReporter = Callable[[str], AbstractContextManager[object]]
 """Progress callback: takes the description of a stage and returns a context manager to run it in."""

@@ -10,11 +10,11 @@ from functools import cache
 from importlib import resources
 from typing import Any
 
-from geartrain.common.amounts import parse_dollars
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.option_strings import parse_key_values
 from geartrain.common.options import Option
 from geartrain.simulator.cluster import resolve_gpu_name
+from geartrain.simulator.cluster.amounts import parse_dollars
 from geartrain.simulator.cluster.device import Device, load_device
 
 PricesLike = float | str | Mapping[str, float]

@@ -15,12 +15,12 @@ from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.simulator.cluster import Cluster, ServicePlacement
 from geartrain.simulator.compute.models import ComputeModel, ConstantCompute
 from geartrain.simulator.compute.op_table import TimingTable
+from geartrain.simulator.emulation_accuracy import describe_emulation_accuracy
 from geartrain.simulator.engine import Engine, RealEngineAdapter
 from geartrain.simulator.graph.framework_overhead import with_eager_timing
 from geartrain.simulator.runs.arguments import DEFAULT_COMPUTE_MODEL, resolve_compute_model
 from geartrain.simulator.runs.run import Run, local_batch_sizes
 from geartrain.training.core.context import Context
-from geartrain.training.trace.emulation_accuracy import describe_emulation_accuracy
 from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
 

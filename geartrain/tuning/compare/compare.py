@@ -15,7 +15,6 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import track_input_files
 from geartrain.common.options import Option, on_command_line
 from geartrain.common.os_features import IS_POSIX
-from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
 from geartrain.run.arguments import StrategyLike, TaskLike, validate_batch_size
 from geartrain.run.config import TrainingOptions
@@ -29,6 +28,7 @@ from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
+from geartrain.simulator.progress_display import ProgressOption, make_progress
 from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_worker_counts
 from geartrain.simulator.runs.engines import create_engines
 from geartrain.simulator.runs.run import Run, expand_run_grid
@@ -85,7 +85,7 @@ def compare(
     target_loss: float | None = None,
     target_metric: float | None = None,
     evaluate_every: int = 0,
-    charge_evaluation: bool = False,
+    count_evaluation: bool = False,
     checkpoint_every: int = 0,
     keep_models: bool = False,
     out: str | Path | None = None,
@@ -125,7 +125,7 @@ def compare(
             such as F1 or RMSE, is computed on all of `eval_data` in one batch, if that is small enough.
         evaluate_every: Steps between evaluations on worker 0. With a target, it is rounded up to whole periods of each
             strategy, and by default starts at 10 and grows with the run. Otherwise the default is only at the end.
-        charge_evaluation: Count periodic evaluations as training time.
+        count_evaluation: Count periodic evaluations as training time.
         checkpoint_every: Steps between checkpoints, which are saved in `out`. 0 disables them.
         keep_models: Save each run's model as safetensors, in the subfolder `model` of its folder in `out`. It is the
             model that met the target, or else the final one.
@@ -187,7 +187,7 @@ def compare(
                 steps=_default_steps(runs, has_target) if steps is None else steps,
                 seed=seed_list[0],
                 evaluate_every=evaluate_every,
-                charge_evaluation=charge_evaluation,
+                count_evaluation=count_evaluation,
                 target_loss=target_loss,
                 target_metric=target_metric,
                 out=as_folder(out),
@@ -219,7 +219,7 @@ def compare(
             "target_loss": target_loss,
             "target_metric": target_metric,
             "evaluate_every": options.evaluate_every,
-            "charge_evaluation": charge_evaluation,
+            "count_evaluation": count_evaluation,
             "checkpoint_every": options.checkpoint_every,
             "keep_models": keep_models,
             "device": device if options.simulates_on_gpu(runs[0]) else None,

@@ -13,7 +13,7 @@ from concurrent.futures import FIRST_COMPLETED, CancelledError, Executor, Future
 from functools import partial
 
 from geartrain.common.errors import GeartrainError, OutputError
-from geartrain.common.progress_reporter import ProgressReporter
+from geartrain.simulator.progress_reporter import ProgressReporter
 from geartrain.simulator.simulated.compute_pool import default_num_cores
 from geartrain.training.results.run_result import RunResult
 from geartrain.tuning.compare.grid import Grid

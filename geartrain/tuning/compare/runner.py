@@ -9,9 +9,9 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 
-from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.common.units import format_time
 from geartrain.runtime.launch.launch import current_launch
+from geartrain.simulator.progress_reporter import ProgressReporter
 from geartrain.training.results.run_result import ONE_WORKER, Baseline, RunResult
 from geartrain.tuning.compare.comparison import Comparison
 from geartrain.tuning.compare.dispatch import run_in_parallel

@@ -246,7 +246,7 @@ def column_legends(grid: Grid, results: Sequence[RunResult]) -> list[str]:
                 f"Last logged by {result.setup.description}: {format_metrics(result.quality.last_strategy_metrics)}."
             )
     if grid.options.has_target:
-        counted = "counted" if grid.options.charge_evaluation else "not counted"
+        counted = "counted" if grid.options.count_evaluation else "not counted"
         lines.append(f"Time to target: interpolated between two evaluations. Evaluation time is {counted}.")
     if any(result.setup.injects_faults for result in results):
         lines.append(INJECTED_FAULT_LEGEND)

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.common.progress_bar import ProgressOption, make_progress
 from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
 from geartrain.run.arguments import (
     StrategyLike,
@@ -20,6 +19,7 @@ from geartrain.run.arguments import (
     validate_batch_size,
 )
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
+from geartrain.simulator.progress_display import ProgressOption, make_progress
 from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.training.core.strategy import check_batch_size

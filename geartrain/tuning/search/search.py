@@ -17,8 +17,6 @@ from geartrain.common.input_files import track_input_files
 from geartrain.common.number_format import format_metric
 from geartrain.common.options import Option
 from geartrain.common.output_files import write_files_atomically
-from geartrain.common.progress_bar import ProgressOption, make_progress
-from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.reports.loader import GRID_FILE
 from geartrain.run.arguments import StrategyLike, TaskLike
@@ -26,6 +24,8 @@ from geartrain.run.options import SOME_FOLDER, RunOptions, as_folder
 from geartrain.run.run import unchecked_copy
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.progress_display import ProgressOption, make_progress
+from geartrain.simulator.progress_reporter import ProgressReporter
 from geartrain.simulator.runs.arguments import ClusterLike, resolve_clusters, resolve_strategies, resolve_worker_counts
 from geartrain.simulator.runs.engines import SimulatedEngineFactory
 from geartrain.simulator.runs.run import Run

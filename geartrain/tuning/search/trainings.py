@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from geartrain.common.number_format import format_metric
-from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.common.units import format_time
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.run.run import unchecked_copy
+from geartrain.simulator.progress_reporter import ProgressReporter
 from geartrain.simulator.runs.run import Run
 from geartrain.training.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from geartrain.training.early_stopping import FIRST_EVAL_INTERVAL

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 
 import geartrain as gt
-from geartrain.common.progress_reporter import NullProgress
 from geartrain.papers.catalog import recorded_verdicts
 from geartrain.papers.shared.leaderboard import advice, board, record, update
 from geartrain.papers.shared.leaderboard.exact import SharedTraining
@@ -25,6 +24,7 @@ from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, 
 from geartrain.papers.shared.leaderboard.trials import Setting, TrialRunner
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
+from geartrain.simulator.progress_reporter import NullProgress
 from geartrain.strategies import parse
 from tests.run_results import make_result
 

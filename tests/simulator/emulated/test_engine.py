@@ -16,7 +16,7 @@ from geartrain.simulator.cluster import InjectedFault, LinkSpec, NodeOverride, S
 from geartrain.simulator.cluster.overrides import Overrides
 from geartrain.simulator.compute.models import ConstantCompute
 from geartrain.simulator.emulated.engine import EmulatedEngine
-from geartrain.training.trace.emulation_accuracy import describe_emulation_accuracy
+from geartrain.simulator.emulation_accuracy import describe_emulation_accuracy
 from tests.raising import raises_with
 from tests.runtime import programs
 from tests.simulator.emulated import engine_programs

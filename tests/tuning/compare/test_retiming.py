@@ -48,7 +48,7 @@ def test_every_strategy_gives_the_result_of_a_full_run(strategy, clusters, tmp_p
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
-        ("ddp", {"charge_evaluation": True}),
+        ("ddp", {"count_evaluation": True}),
         ("top_k", {"target_loss": None}),
         ("fsdp", {}),  # its evaluations communicate, and so pause for a time that depends on the network
         ("pipeline", {}),

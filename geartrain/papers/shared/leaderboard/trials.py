@@ -11,7 +11,6 @@ from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.metric_names import is_lower_better
-from geartrain.common.progress_reporter import NullProgress, ProgressReporter
 from geartrain.papers.shared.fingerprint import option_values, run_values, strategy_fingerprint, task_values
 from geartrain.papers.shared.leaderboard.jobs import SEEDS, NamedNetwork, TrainedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
@@ -19,6 +18,7 @@ from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.run.arguments import resolve_task
 from geartrain.run.options import RunOptions
 from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
 from geartrain.training.results.run_result import RunResult

@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from geartrain.common.output_files import write_files_atomically
-from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.papers.shared.fingerprint import changed_values
 from geartrain.papers.shared.leaderboard.exact import SharedTraining, full_size_job, score_predicted, score_trained
 from geartrain.papers.shared.leaderboard.inexact import score_inexact
@@ -25,6 +24,7 @@ from geartrain.papers.shared.leaderboard.record import (
 )
 from geartrain.papers.shared.leaderboard.trials import TrialRunner, job_fingerprint, method_fingerprint
 from geartrain.simulator.prediction.estimate import predict_one
+from geartrain.simulator.progress_reporter import ProgressReporter
 from geartrain.strategies import parse
 
 
