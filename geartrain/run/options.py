@@ -35,8 +35,8 @@ class RunOptions(TrainingOptions):
         keep_model: Collect the model at the end, and save it if there is a folder.
         seed_varies: Whether a comparison repeats the run with other seeds.
         batch_varies, given_steps, schedule_steps: See `RunSetup`.
-        is_one_worker: Whether a comparison has added the run to see if distributing pays; see `ONE_WORKER`.
-        charge_evaluation, target_loss, target_metric: See `geartrain.compare`.
+        is_one_worker: Whether a comparison has added the run to see if more workers are faster; see `ONE_WORKER`.
+        count_evaluation, target_loss, target_metric: See `geartrain.compare`.
     """
 
     # Narrower types than the user may give.
@@ -53,7 +53,7 @@ class RunOptions(TrainingOptions):
     given_steps: int | None = None
     schedule_steps: int | None = None
     is_one_worker: bool = False
-    charge_evaluation: bool = False
+    count_evaluation: bool = False
     target_loss: float | None = None
     target_metric: float | None = None
 
@@ -91,10 +91,10 @@ class RunOptions(TrainingOptions):
         self._check_retention()
         for name in ("target_loss", "target_metric"):
             check_target(name, getattr(self, name))
-        if self.charge_evaluation and self.targets is None:
+        if self.count_evaluation and self.targets is None:
             raise ConfigurationError(
                 "{} has no effect without {} or {}",
-                Option("charge_evaluation", True),
+                Option("count_evaluation", True),
                 Option("target_metric"),
                 Option("evaluate_every"),
             )
@@ -175,7 +175,7 @@ class RunOptions(TrainingOptions):
             loss=self.target_loss,
             metric=self.target_metric,
             evaluate_every=self.evaluate_every,
-            charge_evaluation=self.charge_evaluation,
+            count_evaluation=self.count_evaluation,
             evaluate_last_step=self.keep_best is not None,
         )
 
@@ -211,15 +211,15 @@ class RunOptions(TrainingOptions):
             raise ConfigurationError("{} applies only to {}", Option("lighthouse"), Option("engine", "real"))
         if self.epochs is not None:
             raise ConfigurationError(
-                "with {}, the length of an epoch depends on how many hosts there are; give {} instead of {}",
+                "with {}, the length of an epoch depends on how many nodes there are; give {} instead of {}",
                 Option("lighthouse"),
                 Option("steps"),
                 Option("epochs"),
             )
         if run.splits_by_speed:
             raise ConfigurationError(
-                "with {}, each host has its own batch, so {} has none to split between them\n"
-                "  give {}, and a slow host less {}; or end each period by time, as in\n"
+                "with {}, each node has its own batch, so {} has none to split between them\n"
+                "  give {}, and a slow node less {}; or end each period by time, as in\n"
                 "  local_sgd:period=50,period_seconds=10",
                 Option("lighthouse"),
                 Option("batch_split", "speed"),

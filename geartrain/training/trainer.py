@@ -392,7 +392,7 @@ class _WorkerLoop:
         self._targets = trainer.targets or StoppingTargets()
         self._trainer = trainer
         self._worker = worker
-        self._clock = LoopClock(ctx, times_evaluation=self._targets.charge_evaluation)
+        self._clock = LoopClock(ctx, times_evaluation=self._targets.count_evaluation)
 
         self._batch_sizes = batch_sizes
         with untimed():  # only the first rank in a process loads the dataset, so do not count that time
@@ -587,8 +587,7 @@ class _WorkerLoop:
         notes = list(self._worker.notes)
         if self._batch_sizes is not None:
             notes.append(describe_batch_split(self._batch_sizes))
-        # A simulated GPU runs compiled code eagerly, and estimates what fusion would save.
-        if self._compiled_blocks is not None and self._clock.is_real:
+        if self._compiled_blocks is not None:
             notes += self._compiled_blocks.notes()
         notes += self._checkpointer.notes()
         notes += self._work_source.notes()

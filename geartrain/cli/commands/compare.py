@@ -101,7 +101,7 @@ def compare(
         int | None,
         typer.Option(
             metavar="N",
-            help="Training steps. With a target, a run that could still win goes on for equal time, up to 10 N. "
+            help="Training steps. With a target, a run that could still win continues for equal time, up to 10 N. "
             "(default: 50 for a task; with a target, its schedule or 500; 3 for a workload)",
         ),
     ] = None,
@@ -172,8 +172,8 @@ def compare(
             show_default=False,
         ),
     ] = 0,
-    charge_evaluation: Annotated[
-        bool, typer.Option("--charge-evaluation", help="Count evaluation time as training time.")
+    count_evaluation: Annotated[
+        bool, typer.Option("--count-evaluation", help="Count evaluation time as training time.")
     ] = False,
     jobs: Annotated[
         int | None,
@@ -229,7 +229,7 @@ def compare(
         "target_loss": target_loss,
         "target_metric": target_metric,
         "evaluate_every": evaluate_every,
-        "charge_evaluation": charge_evaluation,
+        "count_evaluation": count_evaluation,
         "checkpoint_every": checkpoint_every,
         "keep_models": keep_models,
         "device": device,

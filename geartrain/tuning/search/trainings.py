@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from geartrain.common.number_format import format_metric
-from geartrain.common.progress_reporter import ProgressReporter
 from geartrain.common.units import format_time
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.run.run import unchecked_copy
+from geartrain.simulator.progress_reporter import ProgressReporter
 from geartrain.simulator.runs.run import Run
 from geartrain.training.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from geartrain.training.early_stopping import FIRST_EVAL_INTERVAL
@@ -169,7 +169,7 @@ class Trainings:
         heat = _Heat(
             runs=[job.run for job in jobs],
             options=self.options,
-            preflight=self._grid.preflight,
+            startup=self._grid.startup,
             traced=self._grid.traced,
             engines=self._grid.engines,
             processes=min(self._grid.processes, len(jobs)),
@@ -228,4 +228,4 @@ class Trainings:
         else:
             options = replace(options, out=None, resume=False)
         setup = describe_compared_run(run, options, self._grid.engines)
-        return _CandidateJob(run, options, self._grid.preflight, setup, candidate=candidate)
+        return _CandidateJob(run, options, self._grid.startup, setup, candidate=candidate)
