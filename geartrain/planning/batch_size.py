@@ -22,9 +22,9 @@ from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.training.batch_split import candidate_batch_sizes
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import replace_options
+from geartrain.training.shares import candidate_batch_sizes
 
 _TOKENS_PER_STEP_BY_MODEL_SIZE = ((1e9, 2**19), (6e9, 2**20), (math.inf, 2**22))
 _FINE_TUNING_TOKENS_PER_STEP = 2**17

@@ -33,8 +33,8 @@ from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.simulator.runs.run import Run
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
-from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.training.core.framework import EAGER, FrameworkSpec
+from geartrain.training.shares import DEFAULT_BATCH_PER_WORKER
 from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 

@@ -13,10 +13,10 @@ from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.batch_split import candidate_batch_sizes
 from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.core.optimizer_scope import optimizer_needs_unsharded_tensors
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.shares import candidate_batch_sizes
 from geartrain.training.task.kind import TaskKind
 from geartrain.tuning.layout_search.space import CandidateLayout, LayoutSearchSpace
 

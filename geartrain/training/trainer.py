@@ -23,7 +23,6 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
-from geartrain.training.batch_split import describe_batch_split, split_global_batch
 from geartrain.training.callbacks import Callback
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, check_whole_replicas
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager
@@ -61,6 +60,7 @@ from geartrain.training.reporting import StepReporter
 from geartrain.training.requests import PREEMPTED, RequestKind
 from geartrain.training.rounds import ClientPlan, Rounds, plan_clients
 from geartrain.training.run_model import RunModel, check_eval_mode
+from geartrain.training.shares import describe_batch_split, split_global_batch
 from geartrain.training.step_runner import StepRunner
 from geartrain.training.step_time import measure_step_times
 from geartrain.training.task.batch import Batches

@@ -20,11 +20,11 @@ from geartrain.papers.ampnet.placement import SubmodulePlacement, UpdateUnit
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.pipeline_stages import draw_seed
-from geartrain.training.batch_split import shard_range
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy, check_supports_meta
 from geartrain.training.core.strategy_options import Count
+from geartrain.training.shares import shard_range
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
 from geartrain.training.task.rng import seed_rng
 from geartrain.tuning.conformance.claims import Claims

@@ -29,9 +29,9 @@ from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import Placement
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.batch_split import shard_range
 from geartrain.training.core.strategy import Paper, Roles, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Range, RankCount
+from geartrain.training.shares import shard_range
 from geartrain.training.strategy_api import Context, Task, Worker
 
 _UNROLL_CANDIDATES = tuple(2**exponent for exponent in range(11))

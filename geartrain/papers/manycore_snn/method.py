@@ -18,11 +18,11 @@ from geartrain.papers.manycore_snn.network import SpikingNetwork
 from geartrain.papers.manycore_snn.spike_exchange import SparseSpikes, SpikeExchange
 from geartrain.papers.manycore_snn.task import SPIKING_TASKS
 from geartrain.simulator.descriptions import describes
-from geartrain.training.batch_split import shard_range
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Strategy, TrainingEffect
 from geartrain.training.core.strategy_options import Proportion
+from geartrain.training.shares import shard_range
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
 from geartrain.tuning.conformance.claims import Claims
 

@@ -12,7 +12,7 @@ from geartrain.papers.shared.layout_search import GIB, best_batch, titan_server
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.batch_split import candidate_batch_sizes
+from geartrain.training.shares import candidate_batch_sizes
 
 WORKERS = 8
 FSDP_SLICES = 2

@@ -13,9 +13,9 @@ from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.batch_split import candidate_batch_sizes
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
+from geartrain.training.shares import candidate_batch_sizes
 from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.layout_search.base import ShardingSearch
 from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, with_microbatches

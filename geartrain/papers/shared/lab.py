@@ -35,9 +35,9 @@ from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_cluster, resolve_workload
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
-from geartrain.training.batch_split import even_split_size
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.results.run_result import RunResult
+from geartrain.training.shares import even_split_size
 from geartrain.tuning.compare.compare import build_grid
 from geartrain.tuning.compare.runner import run_grid
 

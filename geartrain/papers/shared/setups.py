@@ -10,7 +10,7 @@ import tomlkit
 from geartrain.simulator.cluster import Cluster, load_cluster
 from geartrain.simulator.cluster.files import parse_cluster
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
-from geartrain.training.batch_split import even_split_size
+from geartrain.training.shares import even_split_size
 
 
 def changed_cluster(preset: str, **changes: Any) -> Cluster:

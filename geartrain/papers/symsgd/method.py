@@ -24,9 +24,9 @@ from geartrain.papers.shared.sparse_linear.worker import (
     SparseLinearWorker,
 )
 from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, count_row_multiply_adds
-from geartrain.training.batch_split import shard_range
 from geartrain.training.core.strategy import Paper, Requirements, TrainingEffect
 from geartrain.training.core.strategy_options import Count, Range
+from geartrain.training.shares import shard_range
 from geartrain.training.strategy_api import Batches, Context, Task, Worker
 
 _DEFAULT_PROJECTION_DIM = 8  # the paper uses 7 to 15

@@ -11,8 +11,8 @@ from geartrain.common.compute_accounting import add_simulated_op_time
 from geartrain.papers.universal_perf.cost import TableWiseStepCost
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.batch_split import shard_range
 from geartrain.training.core.worker import StepResult
+from geartrain.training.shares import shard_range
 from geartrain.training.strategy_api import Context, StrategyError, TaskWorker
 from geartrain.training.task.batch import Batch, Batches
 

@@ -29,17 +29,17 @@ from geartrain.simulator.step_cost import Cost as Cost
 from geartrain.simulator.step_cost import Traffic as Traffic
 from geartrain.simulator.step_cost import sum_traffic as sum_traffic
 from geartrain.simulator.workload.spec import Workload as Workload
-from geartrain.training import batch_split
-from geartrain.training.batch_split import DataShardFn
+from geartrain.training import shares
 from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.services import ServicePlacement
+from geartrain.training.shares import DataShardFn
 
 
 def local_batch_sizes(
-    placement: Placement, batch: int, shard: DataShardFn = batch_split.one_data_shard_per_rank
+    placement: Placement, batch: int, shard: DataShardFn = shares.one_data_shard_per_rank
 ) -> list[int]:
     """Return the local batch sizes into which a global batch of `batch` samples is split."""
-    return batch_split.split_global_batch(batch, placement.nodes[: placement.num_workers], placement.speeds, shard)
+    return shares.split_global_batch(batch, placement.nodes[: placement.num_workers], placement.speeds, shard)
 
 
 def set_node_speeds(
@@ -164,7 +164,7 @@ def split_microbatches(placement: Placement, batch: int, count: int) -> Microbat
             f"num_microbatches={count}: a batch of {batch} gives a worker {min(batch_sizes)} sample(s), "
             f"too few for {count} micro-batches"
         )
-    return batch_split.microbatch_sizes(batch_sizes, count)
+    return shares.microbatch_sizes(batch_sizes, count)
 
 
 def accumulation_time(
@@ -208,7 +208,7 @@ def worker_throughputs(
     """Return each worker's samples per second on an equal split of the batch, without communication."""
     throughputs = []
     for rank in range(placement.num_workers):
-        samples = batch_split.even_split_size(batch, placement.num_workers, rank)
+        samples = shares.even_split_size(batch, placement.num_workers, rank)
         seconds = step_times(workload, placement.device(rank), samples, compute_model).total
         throughputs.append(samples * placement.speed(rank) / seconds)
     return throughputs

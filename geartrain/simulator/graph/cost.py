@@ -30,9 +30,9 @@ from geartrain.simulator.graph.scheduler import OpTimeEstimator, simulate_step_t
 from geartrain.simulator.memory import FRAGMENTATION_FRACTION, allocator_cache_bytes, total_bytes
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.batch_split import even_split_size, split_proportionally
 from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.layout import MeshAxes, ParallelLayout
+from geartrain.training.shares import even_split_size, split_proportionally
 
 _MEMORY_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")
 _timers: LRUCache[list[OpTimeEstimator]] = LRUCache(4)

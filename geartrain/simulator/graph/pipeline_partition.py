@@ -18,9 +18,9 @@ from geartrain.simulator.graph.kernel_sharding import find_matmul, numel_per_sam
 from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
-from geartrain.training.batch_split import even_split_size
 from geartrain.training.core.framework import EAGER, FrameworkSpec
 from geartrain.training.layout import ParallelLayout
+from geartrain.training.shares import even_split_size
 
 _seconds_by_block: LRUCache[float] = LRUCache(512)
 

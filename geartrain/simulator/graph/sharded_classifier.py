@@ -17,8 +17,8 @@ from geartrain.simulator.graph.kernel_sharding import (
 from geartrain.simulator.graph.nodes import Allocate, AsyncCollective, GraphNode, MeshCollective, WaitEvent
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Kernel, Layer, Workload
 from geartrain.simulator.workload.transforms import ELEMENT_SIZES
-from geartrain.training.batch_split import even_split_size
 from geartrain.training.layout import ParallelLayout, ShardedHead
+from geartrain.training.shares import even_split_size
 
 
 def classifier_linear_names(workload: Workload) -> tuple[str, ...]:

@@ -8,8 +8,8 @@ from geartrain.simulator.graph.kernel_sharding import is_matmul, shard_layer, sh
 from geartrain.simulator.graph.nodes import MeshCollective
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec
 from geartrain.simulator.workload.transforms import with_kernels
-from geartrain.training.batch_split import even_split_size
 from geartrain.training.layout import CollectiveKind, MeshAxes
+from geartrain.training.shares import even_split_size
 
 
 @dataclass(frozen=True)

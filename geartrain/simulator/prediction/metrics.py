@@ -17,8 +17,8 @@ from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.rank_memory import RankMemory, most_memory_constrained_rank
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Kernel, Workload
-from geartrain.training.batch_split import even_split_size
 from geartrain.training.core.services import SWITCH_NODE_INDEX
+from geartrain.training.shares import even_split_size
 
 _MEMORY_PRESSURE_RANGE = (0.88, 0.94)
 _FULL_GPU_SLOWDOWN = 0.06

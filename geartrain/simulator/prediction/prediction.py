@@ -31,7 +31,7 @@ from geartrain.simulator.prediction.error_range import (
 from geartrain.simulator.prediction.run_spec import RunSpec, SearchesLayout
 from geartrain.simulator.rank_memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.strategies import parse
-from geartrain.training.batch_split import even_split_size
+from geartrain.training.shares import even_split_size
 from geartrain.training.trace.run_files import pretty_json
 
 Estimator = Literal["analytical model", "simulated"]

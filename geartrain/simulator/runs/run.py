@@ -31,9 +31,9 @@ from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import MEASURED_COMPUTE_MODEL, ClusterLike, WorkloadLike
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.simulator.workload.transforms import with_tf32_convolutions
-from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.training.core.framework import FrameworkSpec
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.shares import DEFAULT_BATCH_PER_WORKER
 
 if TYPE_CHECKING:
     from geartrain.run.options import RunOptions

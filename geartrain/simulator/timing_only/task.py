@@ -26,7 +26,7 @@ from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost
 from geartrain.simulator.timing_only.backward_recorder import GradState, RecordedBackwardCosts, record_backward_costs
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, Workload
 from geartrain.training.analysis.structure import Block
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 

@@ -15,8 +15,8 @@ from geartrain.comm.gradients.shards import (
     shard_sizes,
     tensor_indices_per_shard,
 )
-from geartrain.training.batch_split import even_split_offsets
 from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.shares import even_split_offsets
 
 if TYPE_CHECKING:
     from torch import nn

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from geartrain.training.batch_split import DataShardFn, split_global_batch
+from geartrain.training.shares import DataShardFn, split_global_batch
 
 if TYPE_CHECKING:
     from geartrain.training.task.definition import Task

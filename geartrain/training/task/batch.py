@@ -15,7 +15,7 @@ from torch import Tensor
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat import tree_map
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 
 SplitFn = Callable[[Any, int, int], Any]
 """Function from a collated batch, `start` and `stop` to the batch of the samples in that range."""

@@ -16,7 +16,7 @@ from torch.utils.data import ConcatDataset, Subset
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.usercode.stack_frames import as_user_error
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.partition import (
     IID,

@@ -27,7 +27,7 @@ from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.training.analysis.model_blocks import find_blocks_without_tracing
 from geartrain.training.analysis.structure import Block
-from geartrain.training.batch_split import DEFAULT_BATCH_PER_WORKER
+from geartrain.training.shares import DEFAULT_BATCH_PER_WORKER
 from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.client_batches import ClientBatches
 from geartrain.training.task.clients import datasets_of_clients, pooled_source

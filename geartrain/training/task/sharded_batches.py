@@ -20,7 +20,7 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import hide_loader_worker_info
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed

@@ -19,7 +19,7 @@ from geartrain.common.progress import note_progress
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView, stream_skips_or_takes, stream_world_size
 from geartrain.common.typed_json import dump_tagged_json
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed
 from geartrain.training.task.rng import fork_rng, get_global_rng_state, seed_rng, set_global_rng_state

@@ -25,7 +25,7 @@ from geartrain.run.preparation import prepare
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.runs.backend import ClusterBackend
 from geartrain.strategies.registry import parsable_text
-from geartrain.training.batch_split import split_global_batch
+from geartrain.training.shares import split_global_batch
 from geartrain.training.task_host import check_can_join_quorum
 from geartrain.training.trace.run_files import pretty_json
 from geartrain.training.trainer import Trainer

@@ -14,7 +14,7 @@ from geartrain.simulator.network.collectives import plan_collective
 from geartrain.simulator.network.p2p_collectives import P2P_ALGORITHMS, p2p_traffic
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.step_cost import Traffic
-from geartrain.training.batch_split import even_split_offsets
+from geartrain.training.shares import even_split_offsets
 from tests.comm.collectives.programs import CollectiveProgram, every_case, make_input
 
 CLUSTER = load_cluster("ethernet-10g")

@@ -12,7 +12,7 @@ from geartrain.comm.collectives.ring import (
 )
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.batch_split import even_split_offsets
+from geartrain.training.shares import even_split_offsets
 
 
 def run(main, workers):

@@ -12,7 +12,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.batch_split import split_proportionally
+from geartrain.training.shares import split_proportionally
 from tests.strategies.non_iid import train
 from tests.strategies.quadratic import Quadratic, history, plain_trajectory
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, wait_times, workload

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from geartrain.training.batch_split import even_split_offsets
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.buckets import (
@@ -21,6 +20,7 @@ from geartrain.training.core.buckets import (
     trainable_parameters,
 )
 from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.shares import even_split_offsets
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geartrain.common.errors import TaskError
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.sharded_batches import ShardedBatches
 

@@ -29,13 +29,13 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.batch_split import shard_range
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.shares import shard_range
 from geartrain.training.side_effects import override_attributes
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
 from geartrain.training.task.dry_run import is_batch_norm

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from geartrain.papers.shared.graph.data import GraphSource, NodeGraph
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 from geartrain.training.task.batch import Batch, Batches
 
 

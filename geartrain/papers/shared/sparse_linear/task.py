@@ -25,7 +25,7 @@ from geartrain.papers.shared.sparse_linear.model import (
     SparseLinearModel,
     scipy_to_sparse_tensor,
 )
-from geartrain.training.batch_split import shard_range
+from geartrain.training.shares import shard_range
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.kind import TaskKind

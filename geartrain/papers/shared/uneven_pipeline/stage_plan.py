@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.batch_split import even_split_offsets
+from geartrain.training.shares import even_split_offsets
 
 NUM_LOSS_SUMS = 3
 LOSS_SUMS_BYTES = 8 * NUM_LOSS_SUMS

@@ -1,0 +1,352 @@
+"""Division of a job's global batch among its members, so that unequal devices finish a step together.
+
+Each member measures its speed with a `SpeedMeter` and reports a `Capacity`. `divide` turns these into shares. A fixed
+cluster starts from `split_global_batch`, which the cost models use too. This module does not import PyTorch.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+DEFAULT_BATCH_PER_WORKER = 32
+"""Default local batch size. The default global batch is this times the run's own worker count."""
+
+MAX_LOCAL_BATCH = 1024
+"""Largest per-device batch size that is tried."""
+
+_MAX_LISTED_SHARES = 8
+
+_MIN_SPEEDUP = 1.03
+"""Shares change only for this predicted gain, since a new batch size restarts prefetching and may recompile."""
+
+_MIN_MEASURED_STEPS = 5
+_MIN_MEASURED_SECONDS = 1.0
+_MAX_MEASURED_STEPS = 200
+
+_STANDBY_STEPS_PER_LOST_STEP = 50
+"""Trying a standby member again costs the job about one step in this many."""
+
+DataShardFn = Callable[[int, int], tuple[int, int]]
+"""Function from `(rank, num_workers)` to `(shard index, num_shards)`; see `Strategy.data_shard`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Capacity:
+    """What one member can contribute to a step.
+
+    Attributes:
+        speed: Samples per second, or None if it has not been measured yet.
+        minimum: The smallest useful share, such as one sample for each of the member's workers.
+        maximum: The largest share, or None if the member can accumulate gradients.
+        local_samples: The size of the member's own dataset, if the data is local to each member.
+    """
+
+    speed: float | None = None
+    minimum: int = 1
+    maximum: int | None = None
+    local_samples: int | None = None
+
+
+def divide(
+    batch: int, capacities: Sequence[Capacity], *, unit: int = 1, previous: Sequence[int] | None = None
+) -> list[int]:
+    """Return each member's number of samples of a global batch, such that the last one finishes as early as possible.
+
+    A member that would get less than its minimum gets 0, and stands by. Local data is divided by the sizes of the
+    datasets instead of by speed. The shares add up to `batch`, unless the members' maxima do not allow that.
+
+    Args:
+        capacities: The members, in order of seniority, which breaks ties.
+        unit: Shares are multiples of this, for a loss that couples the samples of a micro-batch. If it does not
+            divide `batch`, the last share ends with a smaller micro-batch.
+        previous: The current shares of the same members. They are kept unless new ones are clearly faster.
+
+    Example:
+        >>> divide(24, [Capacity(speed=100), Capacity(speed=20), Capacity(speed=1)])
+        [20, 4, 0]
+    """
+    if not capacities:
+        return []
+    has_local_data = all(capacity.local_samples for capacity in capacities)
+    if has_local_data:
+        return _divide_by_size(batch, capacities, unit)
+
+    speeds = _estimated_speeds(capacities)
+    shares = _divide_by_speed(batch, capacities, speeds, unit)
+    if previous is None or sum(previous) != sum(shares) or not _can_keep(previous, capacities):
+        return shares
+    if _step_seconds(previous, speeds) > _MIN_SPEEDUP * _step_seconds(shares, speeds):
+        return shares
+    return list(previous)
+
+
+def share_ranges(shares: Sequence[int]) -> list[range]:
+    """Return the positions of each share within the global batch.
+
+    Example:
+        >>> share_ranges([3, 0, 2])
+        [range(0, 3), range(3, 3), range(3, 5)]
+    """
+    ranges = []
+    start = 0
+    for share in shares:
+        ranges.append(range(start, start + share))
+        start += share
+    return ranges
+
+
+def _estimated_speeds(capacities: Sequence[Capacity]) -> list[float]:
+    measured = [capacity.speed for capacity in capacities if capacity.speed]
+    default = fmean(measured) if measured else 1.0
+    return [capacity.speed or default for capacity in capacities]
+
+
+def _divide_by_speed(batch: int, capacities: Sequence[Capacity], speeds: Sequence[float], unit: int) -> list[int]:
+    num_units = math.ceil(batch / unit)
+    limits = _unit_limits(num_units, capacities, unit)
+    while True:
+        total_speed = sum(speed for speed, limit in zip(speeds, limits, strict=True) if limit)
+        counts = [0] * len(capacities)
+        for member, limit in enumerate(limits):
+            if limit:
+                counts[member] = min(limit, int(num_units * speeds[member] / total_speed))
+        _add_remaining_units(counts, num_units, speeds, limits)
+        shares = _to_samples(counts, batch, unit)
+
+        too_small = [member for member, share in enumerate(shares) if 0 < share < capacities[member].minimum]
+        if not too_small:
+            return shares
+        # Only one at a time, because its samples may lift the others above their minimum.
+        standby = min(reversed(too_small), key=lambda member: shares[member] / capacities[member].minimum)
+        limits[standby] = 0
+
+
+def _divide_by_size(batch: int, capacities: Sequence[Capacity], unit: int) -> list[int]:
+    num_units = math.ceil(batch / unit)
+    limits = _unit_limits(num_units, capacities, unit)
+    counts = [0] * len(capacities)
+    # No other member can train on this data, so even a small dataset gets its minimum.
+    for member, capacity in enumerate(capacities):
+        needed = math.ceil(capacity.minimum / unit)
+        if needed <= min(limits[member], num_units - sum(counts)):
+            counts[member] = needed
+        else:
+            limits[member] = 0
+    sizes = [capacity.local_samples or 0 for capacity in capacities]
+    _add_remaining_units(counts, num_units, sizes, limits)
+    return _to_samples(counts, batch, unit)
+
+
+def _unit_limits(num_units: int, capacities: Sequence[Capacity], unit: int) -> list[int]:
+    limits = []
+    for capacity in capacities:
+        if capacity.minimum > num_units * unit:
+            limits.append(0)
+        elif capacity.maximum is None:
+            limits.append(num_units)
+        else:
+            limits.append(capacity.maximum // unit)
+    return limits
+
+
+def _add_remaining_units(counts: list[int], num_units: int, speeds: Sequence[float], limits: Sequence[int]) -> None:
+    """Add each unit that is not yet in `counts` to the member that would finish it first."""
+    finish_times = [((count + 1) / speeds[member], member) for member, count in enumerate(counts)]
+    heapq.heapify(finish_times)
+    remaining = num_units - sum(counts)
+    while remaining and finish_times:
+        _, member = heapq.heappop(finish_times)
+        if counts[member] < limits[member]:
+            counts[member] += 1
+            remaining -= 1
+            heapq.heappush(finish_times, ((counts[member] + 1) / speeds[member], member))
+
+
+def _to_samples(counts: Sequence[int], batch: int, unit: int) -> list[int]:
+    shares = []
+    remaining = batch
+    for count in counts:
+        share = min(count * unit, remaining)
+        shares.append(share)
+        remaining -= share
+    return shares
+
+
+def _can_keep(shares: Sequence[int], capacities: Sequence[Capacity]) -> bool:
+    if len(shares) != len(capacities):
+        return False
+    for share, capacity in zip(shares, capacities, strict=True):
+        if share == 0 and capacity.speed is None:  # a new member needs samples to be measured
+            return False
+        if 0 < share < capacity.minimum:
+            return False
+        if capacity.maximum is not None and share > capacity.maximum:
+            return False
+    return True
+
+
+def _step_seconds(shares: Sequence[int], speeds: Sequence[float]) -> float:
+    return max(share / speed for share, speed in zip(shares, speeds, strict=True))
+
+
+@dataclass(frozen=True)
+class _TimedStep:
+    samples: int
+    seconds: float
+
+
+class SpeedMeter:
+    """Estimates a member's speed from its last five steps, or from its last second if that has more.
+
+    The first step includes the warm-up, and is ignored. So is the slowest recent step, so that a single pause does not
+    move the shares, while regular throttling does.
+
+    A standby member cannot be measured. Its estimate rises with every step that it skips, until it gets a share and is
+    measured again. The slower it was, the later that happens.
+    """
+
+    def __init__(self) -> None:
+        self._steps: deque[_TimedStep] = deque(maxlen=_MAX_MEASURED_STEPS)
+        self._is_warm = False
+        self._standby_steps = 0
+
+    def add(self, samples: int, seconds: float) -> None:
+        """Record a step, with 0 `samples` on standby. `seconds` must not include waiting for other members."""
+        if samples == 0:
+            self._standby_steps += 1
+            return
+        if not self._is_warm:
+            self._is_warm = True
+            return
+        if seconds <= 0:
+            return
+        if self._standby_steps:
+            self._steps.clear()
+            self._standby_steps = 0
+        self._steps.append(_TimedStep(samples, seconds))
+
+    @property
+    def speed(self) -> float | None:
+        """Samples per second, or None before the second step."""
+        recent: list[_TimedStep] = []
+        seconds = 0.0
+        for step in reversed(self._steps):
+            if len(recent) >= _MIN_MEASURED_STEPS and seconds >= _MIN_MEASURED_SECONDS:
+                break
+            recent.append(step)
+            seconds += step.seconds
+        if not recent:
+            return None
+        if len(recent) > 1:
+            recent.remove(max(recent, key=lambda step: step.seconds / step.samples))
+        measured = sum(step.samples for step in recent) / sum(step.seconds for step in recent)
+        return measured * (1 + self._standby_steps / _STANDBY_STEPS_PER_LOST_STEP)
+
+
+def one_data_shard_per_rank(rank: int, num_workers: int) -> tuple[int, int]:
+    """Assign each worker its own data shard."""
+    return rank, num_workers
+
+
+def candidate_batch_sizes() -> Iterator[int]:
+    """Yield 1, 2, 3, 4, 6, 8, 12, 16, ...: powers of two and their midpoints."""
+    power = 1
+    while power <= MAX_LOCAL_BATCH:
+        yield power
+        if 1 < power < MAX_LOCAL_BATCH:
+            yield power * 3 // 2
+        power *= 2
+
+
+def even_split_size(batch: int, num_shards: int, index: int) -> int:
+    """Return the size of shard `index`. The first `batch % num_shards` shards get one extra sample."""
+    return batch // num_shards + (index < batch % num_shards)
+
+
+def microbatch_sizes(local_batch_sizes: Sequence[int], count: int) -> list[tuple[int, list[int]]]:
+    """Split each local batch into `count` micro-batches.
+
+    Return `(repetitions, micro-batch size per shard)` for each run of equal accumulation steps, in order.
+
+    Example:
+        >>> microbatch_sizes([10, 9], 4)
+        [(1, [3, 3]), (1, [3, 2]), (2, [2, 2])]
+    """
+    size_counts = Counter(
+        tuple(even_split_size(size, count, index) for size in local_batch_sizes) for index in range(count)
+    )
+    return [(times, list(samples)) for samples, times in size_counts.items()]
+
+
+def split_proportionally(batch: int, speeds: Sequence[float]) -> list[int]:
+    """Split `batch` in proportion to `speeds` by largest remainder, with at least one sample each.
+
+    Example:
+        >>> split_proportionally(10, [1.0, 2.0, 1.0])
+        [3, 5, 2]
+    """
+    exact = [batch * speed / sum(speeds) for speed in speeds]
+    sizes = [int(part) for part in exact]
+    by_remainder = sorted(range(len(speeds)), key=lambda worker: (sizes[worker] - exact[worker], worker))
+    for worker in by_remainder[: batch - sum(sizes)]:
+        sizes[worker] += 1
+    while 0 in sizes:
+        sizes[sizes.index(max(sizes))] -= 1
+        sizes[sizes.index(0)] += 1
+    return sizes
+
+
+def split_global_batch(
+    batch: int,
+    nodes: Sequence[int],
+    speeds: Sequence[float] | None = None,
+    shard: DataShardFn = one_data_shard_per_rank,
+) -> list[int]:
+    """Return the local batch size of each data-parallel replica, whose speed is that of its slowest worker.
+
+    Args:
+        nodes: Node index of each worker.
+        speeds: Speed of each node, or None to split evenly.
+        shard: Function that assigns workers to data shards.
+    """
+    _, num_shards = shard(0, len(nodes))
+    if speeds is None:
+        size, num_larger = divmod(batch, num_shards)
+        return [size + 1] * num_larger + [size] * (num_shards - num_larger)
+    slowest = [math.inf] * num_shards
+    for rank, node in enumerate(nodes):
+        index, _ = shard(rank, len(nodes))
+        slowest[index] = min(slowest[index], speeds[node])
+    return split_proportionally(batch, slowest)
+
+
+def describe_batch_split(sizes: Sequence[int]) -> str:
+    """Return a note on the local batch sizes. Of many, it gives the range.
+
+    Example:
+        >>> describe_batch_split([10, 6])
+        'the batch is split by speed into 10 + 6 samples'
+    """
+    if len(sizes) > _MAX_LISTED_SHARES:
+        return f"the batch is split by speed into {len(sizes)} shares of {min(sizes)} to {max(sizes)} samples"
+    return f"the batch is split by speed into {' + '.join(map(str, sizes))} samples"
+
+
+def even_split_offsets(numel: int, count: int) -> tuple[int, ...]:
+    """Return offsets that split `numel` elements into `count` chunks; the first `numel % count` get one extra."""
+    size, remainder = divmod(numel, count)
+    return tuple(part * size + min(part, remainder) for part in range(count + 1))
+
+
+def shard_range(total: int, num_shards: int, index: int) -> range:
+    """Return contiguous shard `index` of `range(total)`. The first shards take the remainder."""
+    size, extra = divmod(total, num_shards)
+    start = index * size + min(index, extra)
+    if index < extra:
+        size += 1
+    return range(start, start + size)
