@@ -230,7 +230,7 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
         raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers can attach a training loop")
     if not strategy.requirements.attachable:
         raise _not_attachable_error(strategy, ctx.num_workers)
-    if ctx.quorum is not None and not strategy.can_use_quorum:
+    if ctx.quorum is not None and not strategy.supports_elastic:
         raise unsupported_strategy_error(strategy)
     if strategy.requirements.dynamic_batch_size and isinstance(loop.batch_weight, ValidatedBatchWeight):
         raise StrategyError(

@@ -155,7 +155,7 @@ def _parse_option_docs(text: str) -> dict[str, str]:
 
 def _describe_lost_worker(strategy: Strategy) -> str:
     simulated = "survives" if strategy.can_skip_steps else strategy.on_lost_worker
-    if not strategy.can_use_quorum:
+    if not strategy.supports_elastic:
         return LOST_WORKER_DESCRIPTIONS[simulated]
     also = " or in a simulation" if simulated == "survives" else ""
     return f"the run ends and can be resumed; with --lighthouse{also}, the others continue"

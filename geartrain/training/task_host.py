@@ -34,7 +34,7 @@ class QuorumConfig:
 
 def check_can_join_quorum(strategy: Strategy, task: Task, num_workers: int) -> None:
     """Raise `ConfigurationError` if the training needs something of all hosts that only one host can give."""
-    if not strategy.can_use_quorum or strategy.roles(num_workers).services:
+    if not strategy.supports_elastic or strategy.roles(num_workers).services:
         raise unsupported_strategy_error(strategy)
     lighthouse = Option("lighthouse")
     if task.sync_batch_norm:

@@ -173,7 +173,7 @@ class Reducer:
                 flat.div_(applied_weight)
             return
         if self._sum_algorithm is not None:
-            weight *= members.host_share
+            weight *= members.node_share
             if weight == 0:
                 flat.fill_(-0.0)  # see `Reduction.clear`
             elif weight != applied_weight:
@@ -221,7 +221,7 @@ class Reducer:
             state=self._states[index],
             feedback=self._feedback[index],
             aggregator=self._parts.aggregator,
-            weight=weight * members.host_share,
+            weight=weight * members.node_share,
             applied_weight=applied_weight,
             rank=members.group.rank(),
             num_members=members.group.size(),

@@ -47,5 +47,5 @@ class ScheduledLocalSGD(LocalSGD):
         return False
 
     @property
-    def can_use_quorum(self) -> bool:
+    def supports_elastic(self) -> bool:
         return False

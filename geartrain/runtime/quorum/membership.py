@@ -250,7 +250,7 @@ class TorchftQuorum(Quorum):
         assert self._group is not None
         hosts = [position for position, _ in self._members_of(self._round)]
         share = self._host.weight / sum(request.weight for request in self._round.hosts)
-        return Members(group=self._group, nodes=tuple(hosts), rejoined=self._has_rejoined, host_share=share)
+        return Members(group=self._group, nodes=tuple(hosts), rejoined=self._has_rejoined, node_share=share)
 
     def finish_round(self, succeeded: bool) -> bool:
         """See `Membership.finish_round`."""

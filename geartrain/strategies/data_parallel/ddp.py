@@ -150,7 +150,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         return "exact" if self.is_lossless else "lossy"
 
     @property
-    def can_use_quorum(self) -> bool:
+    def supports_elastic(self) -> bool:
         # A server belongs to one launch, and delayed gradients to the workers of the step before.
         return self.exchange != "server" and not self.delay
 

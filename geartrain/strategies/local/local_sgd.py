@@ -320,7 +320,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
         )
 
     @property
-    def can_use_quorum(self) -> bool:
+    def supports_elastic(self) -> bool:
         # Who trains is decided among a fixed set of workers, and a server belongs to one launch.
         return self.always_trains and self.exchange != "server"
 
@@ -605,7 +605,7 @@ class LocalSGDHooks(StepHooks):
         self._round = new_round
         members = self._membership.start_round()  # a worker that was away adopts the others' step and round here
         if self._strategy.weights == "equal":
-            members = replace(members, host_share=self._ctx.num_workers / members.group.size())
+            members = replace(members, node_share=self._ctx.num_workers / members.group.size())
         self._members = members
         kind = self._round.kind
         phase = self._round.phase

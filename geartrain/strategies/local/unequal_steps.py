@@ -26,7 +26,7 @@ def change_scale(ctx: Context, members: Members, weight: float, steps: int) -> f
         return 1.0
     own = [0.0, 0.0, 0.0]
     if steps:
-        weight *= members.host_share
+        weight *= members.node_share
         own = [weight, weight * steps, weight / steps]
     sums = torch.tensor(own, dtype=torch.float32, device=ctx.device)
     with ctx.ignoring_lost_member():  # the round's exchange then fails too

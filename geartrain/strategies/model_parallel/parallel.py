@@ -206,8 +206,8 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         return super().effect
 
     @property
-    def can_use_quorum(self) -> bool:
-        return self.replicate is not None and self.replicate.can_use_quorum
+    def supports_elastic(self) -> bool:
+        return self.replicate is not None and self.replicate.supports_elastic
 
     @property
     def requirements(self) -> Requirements:

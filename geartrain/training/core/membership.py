@@ -29,14 +29,14 @@ class Members:
         nodes: Node index of each group rank.
         rejoined: Whether this worker was away, and has just received the shared state. What it has computed belongs
             to older weights, so its weight in this round must be zero.
-        host_share: In a quorum, a worker knows its weight only relative to the others of its node. This is the factor
+        node_share: In a quorum, a worker knows its weight only relative to the others of its node. This is the factor
             that makes it relative to all members.
     """
 
     group: dist.ProcessGroup
     nodes: tuple[int, ...]
     rejoined: bool = False
-    host_share: float = 1.0
+    node_share: float = 1.0
 
 
 class SharedState(Protocol):

@@ -238,7 +238,7 @@ class Strategy(ABC):
         return
 
     @property
-    def can_use_quorum(self) -> bool:
+    def supports_elastic(self) -> bool:
         """Whether all exchanges between replicas go through `Context.membership`, so that nodes may join and leave."""
         return False
 

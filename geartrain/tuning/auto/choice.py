@@ -50,7 +50,7 @@ class AutoJob:
         task: None in a prediction and in a user's loop.
         steps: The length of the run, or None if it is not known.
         exact: Whether the weights must be those of `ddp`.
-        in_quorum: Whether the job is elastic.
+        is_elastic: Whether the job is elastic.
         builds_model: False in a user's loop, whose model can be neither sharded nor run in micro-batches.
     """
 
@@ -61,7 +61,7 @@ class AutoJob:
     task: Task | None = None
     steps: int | None = None
     exact: bool = False
-    in_quorum: bool = False
+    is_elastic: bool = False
     builds_model: bool = True
 
 
@@ -176,7 +176,7 @@ def with_batch_shares(job: AutoJob) -> AutoJob:
     placement = job.placement
     if placement.speeds is not None or "batch_split" in placement.cluster.model_fields_set:  # the user has decided
         return job
-    if len(placement.representative_ranks) == 1 or job.in_quorum:
+    if len(placement.representative_ranks) == 1 or job.is_elastic:
         return job
     cluster = placement.cluster.model_copy(update={"batch_split": "speed"})
     split = set_node_speeds(Placement(cluster, placement.num_workers), job.workload, job.batch, job.compute_model)
@@ -252,11 +252,11 @@ def _layouts(job: AutoJob) -> Iterator[Strategy]:
 
     replicas: list[Strategy] = [DDP()]
     per_node = math.gcd(*Counter(placement.nodes).values())
-    if job.in_quorum and per_node > 1:
+    if job.is_elastic and per_node > 1:
         replicas.append(Parallel(dp_shard=per_node, replicate=DDP()))
     elif 1 < per_node < placement.num_workers:
         replicas.append(HSDP(dp_shard=per_node))
-    if placement.num_workers > 1 and not job.in_quorum:
+    if placement.num_workers > 1 and not job.is_elastic:
         replicas.append(FSDP())
     for replica in replicas:
         for checkpoint in ("none", "full"):
@@ -308,7 +308,7 @@ def _evaluate(job: AutoJob, costs: CostCache, strategy: Strategy) -> EvaluatedSt
     """Return the cost of `strategy`, or None if the job cannot run it."""
     if strategy == DDP():  # if even that is refused, the user must see why
         return costs.evaluate(strategy, job.placement, job.batch, job.compute_model)
-    if job.in_quorum and not strategy.can_use_quorum:
+    if job.is_elastic and not strategy.supports_elastic:
         return None
     is_sharded = _exchange_strategy(strategy) is not strategy or isinstance(strategy, FSDP)
     if is_sharded and job.workload.sparse_gradient_modules:

@@ -180,7 +180,7 @@ class _Chooser:
             task=self.request.task if is_trained else None,
             steps=steps if is_trained else None,  # the steps of a workload stand for a long run
             exact=self.auto.exact,
-            in_quorum=self.request.quorum is not None,
+            is_elastic=self.request.quorum is not None,
         )
 
 

@@ -95,7 +95,7 @@ class Auto(CostBasedChoice, Strategy):
         return Requirements(attachable=True, whole_model=True, timing_dependent=True)
 
     @property
-    def can_use_quorum(self) -> bool:
+    def supports_elastic(self) -> bool:
         return True
 
     def choose_options(
@@ -267,7 +267,7 @@ class AutoHooks(StepHooks):
             compute_model=compute_model,
             steps=self.remaining_steps,
             exact=self._auto.exact,
-            in_quorum=ctx.quorum is not None,
+            is_elastic=ctx.quorum is not None,
             builds_model=False,
         )
         with untimed():

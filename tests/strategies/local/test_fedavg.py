@@ -162,8 +162,8 @@ def test_only_the_sampled_clients_reach_the_server(options):
 
 
 def test_a_quorum_cannot_have_a_server():
-    assert not parse("fedavg").can_use_quorum and not parse("ddp:exchange=server").can_use_quorum
-    assert parse("fedavg:exchange=auto").can_use_quorum
+    assert not parse("fedavg").supports_elastic and not parse("ddp:exchange=server").supports_elastic
+    assert parse("fedavg:exchange=auto").supports_elastic
 
 
 @pytest.mark.extended

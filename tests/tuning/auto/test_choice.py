@@ -87,8 +87,8 @@ def test_a_model_that_does_not_fit_is_sharded_as_little_as_possible():
     # The weights, their gradients and their momentum take 700 MiB.
     assert chosen("4 GiB").name in ("ddp", "local_sgd")
     assert chosen("690 MiB", exact=True).dp_shard == 4
-    in_quorum = chosen("690 MiB", in_quorum=True)
-    assert in_quorum.dp_shard == 4 and in_quorum.can_use_quorum
+    is_elastic = chosen("690 MiB", is_elastic=True)
+    assert is_elastic.dp_shard == 4 and is_elastic.supports_elastic
     with pytest.raises(InsufficientMemoryError):
         chosen("50 MiB")
 

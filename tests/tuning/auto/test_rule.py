@@ -39,7 +39,7 @@ def test_the_combinations_are_ordered_and_fit_any_loop():
     assert list(STEP_FACTORS.values()) == sorted(STEP_FACTORS.values())
     for text in STEP_FACTORS:
         strategy = parse(text)
-        assert strategy.requirements.attachable and strategy.can_use_quorum
+        assert strategy.requirements.attachable and strategy.supports_elastic
         strategy.check_separate_rounds("clients")
 
 

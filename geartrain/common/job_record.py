@@ -1,0 +1,236 @@
+"""The record of an elastic job: the one value on the server that all nodes agree on. It needs no PyTorch."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeInt, PositiveInt
+
+# The record is written in every round, so its lists are bounded.
+_MAX_BRANCHES = 64
+_MAX_EVENTS = 16
+
+Identifier = Annotated[str, Field(pattern=r"^[A-Za-z0-9-]{1,64}$")]
+EventKind = Literal["joined", "left", "failed", "evicted", "repaired", "rejected", "restored", "rolled back"]
+
+
+class Message(BaseModel):
+    """An immutable value that crosses the network as JSON, and is validated on arrival."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="constants")
+
+    def replace(self, **changes: Any) -> Self:
+        """Return a copy with other values for some fields."""
+        return self.model_copy(update=changes)
+
+    def encode(self) -> bytes:
+        """Return the JSON that `model_validate_json` reads."""
+        return self.model_dump_json(exclude_defaults=True).encode()
+
+
+class JobSpec(Message):
+    """What a job trains. The node that creates the job defines it, and a node that differs is refused.
+
+    Attributes:
+        name: A label for the user, which is not compared.
+        recipe: A description or checksum of each thing that must be equal on all nodes, by its name.
+        batch: The global batch size, or None if each node loads its own batches.
+        steps: The length of the job, or None if only the loop knows it.
+        steps_per_epoch: For showing progress, if it is known. It is not compared.
+        repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
+    """
+
+    name: str = ""
+    strategy: str
+    recipe: dict[str, str] = {}
+    batch: PositiveInt | None = None
+    steps: NonNegativeInt | None = None
+    steps_per_epoch: float | None = None
+    repeats_steps: bool = False
+
+
+class State(Message):
+    """Identifies the shared training state after a commit, and its ancestry.
+
+    History can fork only where the job continues without a node, which may have seen a commit that the store has lost.
+    A new branch begins at each such point, so the list of branches describes all ancestors.
+
+    Attributes:
+        id: The ID of the round that produced it. For the initial state, a checksum of the weights.
+        index: The number of its ancestors.
+        branches: The ID and the index of the first state of each branch that leads here, oldest first.
+    """
+
+    id: Identifier
+    index: NonNegativeInt = 0
+    branches: tuple[tuple[Identifier, NonNegativeInt], ...] = ()
+
+    def child(self, state_id: str, *, starts_branch: bool) -> State:
+        """Return the state that follows this one."""
+        branches = self.branches
+        if starts_branch or not branches:
+            branches = (*branches, (state_id, self.index + 1))
+        return State(id=state_id, index=self.index + 1, branches=branches[-_MAX_BRANCHES:])
+
+    def common_index(self, other: State) -> int:
+        """Return the index of the newest state in the histories of both, which must belong to the same job."""
+        own_ends = self._branch_ends()
+        other_ends = other._branch_ends()
+        shared = [min(end, other_ends[branch]) for branch, end in own_ends.items() if branch in other_ends]
+        if shared:
+            return max(shared)
+        older, newer = sorted([self, other], key=lambda state: state.index)
+        if newer.branches and older.index < newer.branches[0][1]:  # from before the oldest branch that is still listed
+            return older.index
+        return 0
+
+    def descends_from(self, other: State) -> bool:
+        """Return whether `other` is an earlier state in the history of this one."""
+        return other.index < self.index and self.common_index(other) == other.index
+
+    def _branch_ends(self) -> dict[str, int]:
+        ends = {}
+        end = self.index
+        for branch, first in reversed(self.branches):
+            ends[branch] = end
+            end = first - 1
+        return ends
+
+
+class Report(Message):
+    """What a node tells the others when it acknowledges a round.
+
+    Attributes:
+        samples, compute_seconds: What it has processed since the last commit, and the time for that without waiting.
+        loss_sum, loss_denominator: Their quotient is its mean loss over those samples.
+        max_share: The most samples of a global batch that it can take, if there is a limit.
+        is_finite: Whether its own contribution was finite.
+        projections: Random projections of the state that should be equal on all nodes.
+        value: Its argument of `ElasticNode.all_gather`.
+    """
+
+    samples: NonNegativeInt = 0
+    compute_seconds: float = 0.0
+    loss_sum: float = 0.0
+    loss_denominator: float = 0.0
+    max_share: NonNegativeInt | None = None
+    is_finite: bool = True
+    projections: tuple[float, ...] = ()
+    value: JsonValue = None
+
+
+class Member(Message):
+    """A node: one launch, with one or more workers.
+
+    Attributes:
+        id: Unique to the launch.
+        name, device: Labels for the user.
+        shards: The shard of the model that each of its workers holds.
+        speed: Samples per second of compute, or None until it is measured.
+        max_share: See `Report`.
+        start, stop: Its range of each global batch. If that is empty, it stands by and only follows the exchanges.
+        strikes: The number of consecutive rounds in which its contribution was rejected.
+        is_muted: Whether it must give its contribution to this round a weight of zero.
+        needs_repair: Whether it must download the state although it has seen every commit.
+    """
+
+    id: Identifier
+    name: str
+    device: str = ""
+    shards: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
+    speed: float | None = None
+    max_share: NonNegativeInt | None = None
+    start: NonNegativeInt = 0
+    stop: NonNegativeInt = 0
+    strikes: NonNegativeInt = 0
+    is_muted: bool = False
+    needs_repair: bool = False
+
+
+class Event(Message):
+    """A change in the job. Events are numbered from 1, and `time` is the Unix time on the node that wrote it."""
+
+    number: PositiveInt
+    kind: EventKind
+    node_id: str
+    name: str
+    step: NonNegativeInt
+    time: float
+    detail: str = ""
+
+    def __str__(self) -> str:
+        verbs = {
+            "evicted": "was evicted",
+            "repaired": "is being repaired",
+            "rejected": "had its update rejected",
+            "restored": "restored the job's record",
+            "rolled back": "rolled the job back",
+        }
+        text = f"{self.name} {verbs.get(self.kind, self.kind)} after step {self.step}"
+        return f"{text}: {self.detail}" if self.detail else text
+
+
+class JobRecord(Message):
+    """An elastic job. It changes only by compare-and-set.
+
+    Attributes:
+        round_id: Names the one round that may be committed on top of this record. Every write draws a new one.
+        origin: The ID of the state from which the job began.
+        state: The last committed state.
+        starts_branch: Whether the next commit begins a new branch; see `State`.
+        step: The steps that are complete once that commit is applied, and so the position in the data. The members'
+            shares apply from this step on.
+        members: The nodes that take part in the round, in order of seniority.
+        joining: The nodes for which the members pause before their next step, to send them the state.
+        reports: The acknowledgements of the last commit, by node ID.
+        checkpoint_step: The step of the newest checkpoint that any node has reported.
+        is_finished: Whether `state` is the final model.
+        failure: Why all members must save and stop, if they must.
+        time: The Unix time of the last commit.
+        loss: The mean loss of the last commit that had samples.
+        samples, dropped_samples: The samples that were committed so far, and those that were lost.
+        events: The most recent ones, oldest first.
+    """
+
+    job_id: Identifier
+    spec: JobSpec
+    round_id: Identifier
+    origin: Identifier
+    state: State
+    starts_branch: bool = False
+    step: NonNegativeInt = 0
+    members: tuple[Member, ...] = ()
+    joining: tuple[Member, ...] = ()
+    reports: dict[str, Report] = {}
+    checkpoint_step: NonNegativeInt | None = None
+    is_finished: bool = False
+    failure: str | None = None
+    time: float = 0.0
+    loss: float | None = None
+    samples: NonNegativeInt = 0
+    dropped_samples: NonNegativeInt = 0
+    events: tuple[Event, ...] = ()
+
+    def member(self, node_id: str) -> Member | None:
+        """Return the member with this ID, if there is one."""
+        return next((member for member in self.members if member.id == node_id), None)
+
+    def joiner(self, node_id: str) -> Member | None:
+        """Return the joining node with this ID, if there is one."""
+        return next((member for member in self.joining if member.id == node_id), None)
+
+    def with_event(self, kind: EventKind, node: Member, time: float, detail: str = "") -> JobRecord:
+        """Return a copy with one more event."""
+        number = self.events[-1].number + 1 if self.events else 1
+        event = Event(
+            number=number, kind=kind, node_id=node.id, name=node.name, step=self.step, time=time, detail=detail
+        )
+        return self.replace(events=(*self.events, event)[-_MAX_EVENTS:])
+
+    def without(self, node_id: str) -> JobRecord:
+        """Return a copy in which a node is neither a member nor joining. The others keep their shares."""
+        return self.replace(
+            members=tuple(member for member in self.members if member.id != node_id),
+            joining=tuple(member for member in self.joining if member.id != node_id),
+            starts_branch=True,
+        )
