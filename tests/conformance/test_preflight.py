@@ -126,8 +126,8 @@ def flat_state(result):
 )
 def test_warns_exactly_if_two_workers_differ_from_one(changes, differs):
     task = make_task(**changes)
-    one = train(task, workers=1)
-    two = train(task)
+    one = train(task, strategy="single", workers=1)
+    two = train(task, strategy="peer_to_peer")  # it splits only the optimizer, and so accepts hooks and penalties
     assert torch.allclose(flat_state(one), flat_state(two), atol=1e-5) != differs
     assert (len(one.notes), len(two.notes), len(two.warnings)) == (0, differs, differs)
 

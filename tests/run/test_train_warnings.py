@@ -34,6 +34,8 @@ class WarmingUpWithState(WarmingUp):
 
 
 class CountingSGD(torch.optim.SGD):
+    update_scope = "element"
+
     def __init__(self, parameters):
         super().__init__(parameters)
         self.calls = 0
@@ -65,18 +67,18 @@ def test_resumed_run_equals_an_uninterrupted_one_or_warns(changes, lost, tmp_pat
 
 
 @pytest.mark.preflight
-@pytest.mark.parametrize("rate", [0.0, 0.5])
-def test_teacher_outside_the_model_warns_only_if_it_changes(rate):
+@pytest.mark.parametrize("decay", [0.0, 0.5])
+def test_teacher_outside_the_model_warns_only_if_it_changes(decay):
     teacher = network()
 
     def update(model, step):
-        teacher[0].bias.data.lerp_(model[0].bias, rate)
+        teacher[0].bias.data.mul_(1 - decay)
 
     def loss(model, batch):
-        return cross_entropy(model, batch) + (model[0].bias - teacher[0].bias.detach()).square().sum()
+        return cross_entropy(model, batch) * teacher[0].bias.detach().square().mean()
 
     result = train(make_task(loss=loss, after_step=update), strategy="zero1")
-    assert result.warnings == (UNREPEATABLE_WARNING,) * (rate > 0)
+    assert result.warnings == (UNREPEATABLE_WARNING,) * (decay > 0)
 
 
 @pytest.mark.parametrize(("decay_steps", "num_warnings"), [(2, 1), (4, 0)])

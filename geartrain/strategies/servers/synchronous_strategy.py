@@ -26,6 +26,8 @@ class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
         activation_checkpoint: What the workers recompute in backward.
     """
 
+    splits_model = True  # among its servers
+
     num_microbatches: Count  # never None, unlike that of `Strategy`
     placement: Literal["dedicated", "colocated"]
     activation_checkpoint: ActivationCheckpoint

@@ -133,7 +133,7 @@ class Strategy(ABC):
         task_kind: The specialized tasks, such as graphs, that the strategy is limited to. None for general strategies.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
-        splits_model: Whether it divides the model or its state among workers, as sharding and pipelines do. For such
+        splits_model: Whether it divides the model or its state among ranks, as sharding and pipelines do. For such
             a strategy, and for one with an `optimizer_split_granularity`, `train` runs a preflight check.
         on_lost_worker: Behavior when a worker's process or node fails. "restarts": the run ends, and a launcher can
             restart it from a checkpoint. "survives": the same, except that simulated workers continue. "ends": the run

@@ -169,9 +169,8 @@ class _Chooser:
 
     def _job(self, workload: Workload, placement: Placement, compute_model: ComputeModel, batch: int) -> AutoJob:
         is_trained = self.request.run.task is not None
-        steps = (
-            self.request.options.given_steps or self.request.options.steps
-        )  # a comparison may run it again with more
+        options = self.request.options
+        steps = options.given_steps or options.steps  # a comparison may run it again with more
         return AutoJob(
             workload=workload,
             placement=placement,
