@@ -4,6 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import cloudpickle
 import pytest
 
 import geartrain
@@ -54,3 +55,10 @@ def test_import_loads_nothing_heavy():
 def test_api_function_is_not_shadowed_by_subpackage_import():
     done = run("import geartrain, geartrain.simulator.prediction.analytical", "print(geartrain.predict.__module__)")
     assert done.stdout == "geartrain.planning.predict.predict\n", done.stderr
+
+
+def test_function_that_refers_to_the_package_can_be_sent_to_a_worker():
+    def get_package():
+        return geartrain
+
+    assert cloudpickle.loads(cloudpickle.dumps(get_package))() is geartrain

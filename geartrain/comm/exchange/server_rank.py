@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from operator import attrgetter
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -21,8 +22,10 @@ from geartrain.comm.exchange.server import (
     combine_uploads,
 )
 from geartrain.training.core.context import Context
-from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Service
+
+if TYPE_CHECKING:
+    from geartrain.training.core.task_worker import TaskWorker
 
 _SHUTDOWN_TAG = 3
 

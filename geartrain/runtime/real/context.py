@@ -20,7 +20,6 @@ from geartrain.common.seeding import derive_seed
 from geartrain.runtime.launch.control_plane import RealControlPlane
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
-from geartrain.runtime.quorum.membership import TorchftQuorum
 from geartrain.runtime.real.datagrams import RealDatagrams
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 from geartrain.runtime.real.shared_memory import create_semaphores, create_shared_tensor
@@ -217,6 +216,8 @@ class RealContext(Context):
             return self._rngs[purpose]
 
     def join_quorum(self, lighthouse: str, timeout: float | None = None, seed: int | None = None) -> None:
+        from geartrain.runtime.quorum.membership import TorchftQuorum  # only elastic jobs need it
+
         self.quorum = TorchftQuorum(self, self.recorder, lighthouse, timeout or DEFAULT_TIMEOUT, seed)
 
     def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from typing import TYPE_CHECKING
 
 from torch import nn
 from torch.optim import Adam, AdamW, Optimizer
@@ -10,7 +11,9 @@ from torch.optim import Adam, AdamW, Optimizer
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.muon import MuonWithAdamW
-from geartrain.training.task.definition import Task
+
+if TYPE_CHECKING:
+    from geartrain.training.task.definition import Task
 
 
 def _has_transferable_options(optimizer: Optimizer) -> bool:

@@ -9,7 +9,7 @@ import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import torch
 import torch.distributed as dist
@@ -34,15 +34,20 @@ from geartrain.strategies.local.fragment import (
 from geartrain.strategies.local.unequal_steps import change_scale
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.hooks import TaskLoop
+from geartrain.training.core.context import Context
+from geartrain.training.core.hooks import NoOpHooks, StepHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.membership import Members
 from geartrain.training.core.pace import Pace
 from geartrain.training.core.shardability import check_optimizer_shardable, is_optimizer_shardable
 from geartrain.training.core.strategy import OnLostWorker, Paper, Requirements, Roles
 from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, UserClass
 from geartrain.training.core.user_part import UserPart
-from geartrain.training.strategy_api import Context, NoOpHooks, Service, StepHooks, Task, TaskWorker, TrainingLoop
+from geartrain.training.core.worker import Service
 from geartrain.training.task.optimizer_mode import has_eval_mode
+
+if TYPE_CHECKING:
+    from geartrain.training.core.task_worker import TaskWorker
+    from geartrain.training.task.definition import Task
 
 OuterOptimizerOption = Annotated[Literal["sgd", "nesterov", "adam"], UserClass("torch.optim:Optimizer")]
 

@@ -6,13 +6,15 @@ import logging
 import statistics
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import nn
 
 from geartrain.common.terminal_text import wrap_text
 from geartrain.training.core.context import Context
-from geartrain.training.task.definition import Task
+
+if TYPE_CHECKING:
+    from geartrain.training.task.definition import Task
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -33,7 +33,9 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.exchange_timer import ExchangeTimer, GivesHint
 from geartrain.training.core.pace import Pace
 from geartrain.training.core.stateful import Stateful
-from geartrain.training.task.definition import Task
+
+if TYPE_CHECKING:
+    from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
