@@ -64,7 +64,7 @@ help:
 
 .venv/.all: .venv/.dev
 	@echo "installing experiment trackers and other frameworks"
-	@$(BIN)/python $(INSTALL) --group launchers -e '.[quorum,s3,trackers]' '$(TORCH)'
+	@$(BIN)/python $(INSTALL) --group launchers -e '.[s3,trackers]' '$(TORCH)'
 	@touch $@
 
 .venv-oldest/.all: $(REQUIREMENTS)

@@ -16,16 +16,16 @@ from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
+from geartrain.training.core.elastic import unsupported_strategy_error
 from geartrain.training.core.hooks import TrainingLoop, hint_if_slow
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
-from geartrain.training.core.quorum import unsupported_strategy_error
 from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.core.strategy import Requirements, Strategy
 from geartrain.training.user_loop.attached_strategy import AttachedStrategy
 from geartrain.training.user_loop.choice import ChoosesStrategy
+from geartrain.training.user_loop.elastic_loop import ElasticUserLoop
 from geartrain.training.user_loop.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
-from geartrain.training.user_loop.loop_host import LoopHost
 from geartrain.training.user_loop.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
 from geartrain.training.user_loop.wrappers import check_model_not_distributed, check_optimizer_not_distributed
@@ -62,7 +62,7 @@ def attach(
     strategy runs between the ranks that hold the same shard. W is then the number of replicas, and only backward passes
     that reduce gradients count as micro-batches.
 
-    After `init(lighthouse=...)`, the strategy also exchanges with the workers of the other nodes. The loop should then
+    After `init(join=...)`, the strategy also exchanges with the workers of the other nodes. The loop should then
     run until `attached(optimizer).step` is its number of steps, because a node that joins skips the earlier ones.
     So must a loop whose strategy has `period_seconds`, with which a slow worker skips steps.
 
@@ -142,12 +142,12 @@ def attach(
         def get_strategy() -> Strategy | None:
             return step_hooks.chosen if isinstance(step_hooks, ChoosesStrategy) else strategy
 
-        host = None
-        if ctx.quorum is not None:
-            host = LoopHost(ctx.quorum, model, loop.optimizer, get_strategy, ctx.num_workers)
+        elastic_loop = None
+        if ctx.elastic is not None:
+            elastic_loop = ElasticUserLoop(ctx.elastic, model, loop.optimizer, get_strategy)
         try:
-            dispatcher.register_hooks(step_hooks, user_optimizer, host)
-            if ctx.quorum is not None and get_strategy() and not ctx.quorum.has_membership:
+            dispatcher.register_hooks(step_hooks, user_optimizer, elastic_loop)
+            if ctx.elastic is not None and get_strategy() and not ctx.elastic.has_membership:
                 raise unsupported_strategy_error(strategy)
             if step_hooks.owns_step and user_optimizer is not loop.optimizer:
                 raise StrategyError(
@@ -159,13 +159,13 @@ def attach(
             if dispatcher.skipper is not None:
                 dispatcher.skipper.finish()
             # Not after an error: it may wait for workers that have failed.
-            if host is None:
+            if elastic_loop is None:
                 step_hooks.finish()
             else:
-                host.finish(step_hooks.finish)
+                elastic_loop.finish(step_hooks.finish)
         finally:
-            if host is not None:
-                host.close()
+            if elastic_loop is not None:
+                elastic_loop.close()
             dispatcher.close()
             step_hooks.close()
 
@@ -230,7 +230,7 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
         raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers can attach a training loop")
     if not strategy.requirements.attachable:
         raise _not_attachable_error(strategy, ctx.num_workers)
-    if ctx.quorum is not None and not strategy.supports_elastic:
+    if ctx.elastic is not None and not strategy.supports_elastic:
         raise unsupported_strategy_error(strategy)
     if strategy.requirements.dynamic_batch_size and isinstance(loop.batch_weight, ValidatedBatchWeight):
         raise StrategyError(

@@ -93,7 +93,7 @@ def _create_run(config: TrainConfig) -> tuple[BaseRun, type[Backend]]:
     workers = resolve_worker_count(workers)
     task = resolve_task(config.task)
     strategy = config.strategy
-    if strategy is None and config.lighthouse is not None:  # even one worker has peers
+    if strategy is None and config.join is not None:  # even one worker has peers
         strategy = "ddp"
     strategy = resolve_strategy_or_default(strategy, task, workers)
     backend_type = select_backend(config, strategy)
@@ -250,7 +250,7 @@ def _resume_or_start(launch: LaunchedJob, disks: Disks, options: RunOptions) -> 
         if disks.is_leader(launch.rank):
             _check_nothing_is_lost(folder, startup)
     start = "starting at step 1"
-    if options.lighthouse is not None:
+    if options.join is not None:
         start = "starting where the other nodes are, or at step 1 if they have not begun"
     return Startup(notes=(f"{str(folder)!r} has no checkpoint to resume; {start}",))
 

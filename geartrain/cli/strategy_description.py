@@ -158,7 +158,7 @@ def _describe_lost_worker(strategy: Strategy) -> str:
     if not strategy.supports_elastic:
         return LOST_WORKER_DESCRIPTIONS[simulated]
     also = " or in a simulation" if simulated == "survives" else ""
-    return f"the run ends and can be resumed; with --lighthouse{also}, the others continue"
+    return f"the run ends and can be resumed; with --join{also}, the others continue"
 
 
 def _describe_equivalences(strategy: Strategy) -> list[str]:

@@ -16,13 +16,13 @@ from torch.optim import Optimizer
 from geartrain.common.errors import StrategyError
 from geartrain.common.written_files import remove_written_files
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
-from geartrain.runtime.init import script_quorum
+from geartrain.runtime.init import script_node
 from geartrain.training.core.strategy import Strategy
 
 StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
 
 LEFT_JOB_CHECKPOINT = "left-job.ckpt"
-"""The file in the trainer's `default_root_dir` that a node saves when it has lost its quorum."""
+"""The file in the trainer's `default_root_dir` that a node saves when it has lost its job."""
 
 
 class GeartrainStrategy(DDPStrategy):
@@ -30,7 +30,7 @@ class GeartrainStrategy(DDPStrategy):
 
     Processes, devices, samplers and metrics work as with DDP, and the LightningModule needs no changes. Gradient
     accumulation, clipping, schedulers, callbacks and checkpoints are supported. If the strategy has state, it is saved
-    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`. After `geartrain.init(lighthouse=...)`, it trains as one node
+    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`. After `geartrain.init(join=...)`, it trains as one node
     of that job.
 
     Args:
@@ -75,9 +75,9 @@ class GeartrainStrategy(DDPStrategy):
         if trainer.ckpt_path is not None:
             self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path))
         schedules = trainer.lr_scheduler_configs
-        if script_quorum() is not None and any(schedule.interval != "step" for schedule in schedules):
+        if script_node() is not None and any(schedule.interval != "step" for schedule in schedules):
             raise StrategyError(
-                "with a lighthouse, nodes end their epochs at different steps, so per-epoch schedules would diverge\n"
+                "in an elastic job, nodes end their epochs at different steps, so per-epoch schedules would diverge\n"
                 '  give the scheduler "interval": "step"'
             )
         schedulers = [schedule.scheduler for schedule in schedules]
@@ -104,13 +104,13 @@ class GeartrainStrategy(DDPStrategy):
             return closure()
 
         result = super().optimizer_step(self._loop.optimizer or optimizer, get_loss, model, **options)
-        self._follow_quorum()
+        self._follow_job()
         return result
 
-    def _follow_quorum(self) -> None:
+    def _follow_job(self) -> None:
         """Move a trainer that has joined a job on to its step, and stop it when the job has ended."""
-        quorum = script_quorum()
-        if quorum is None or self._loop.optimizer is None:
+        node = script_node()
+        if node is None or self._loop.optimizer is None:
             return
         trainer = self.lightning_module.trainer
         epoch_loop = trainer.fit_loop.epoch_loop
@@ -119,14 +119,14 @@ class GeartrainStrategy(DDPStrategy):
         else:
             progress = epoch_loop.manual_optimization.optim_step_progress
         progress.total.completed = self._loop.step - 1  # Lightning has yet to count this one
-        if quorum.final_step is not None or 0 < trainer.estimated_stepping_batches <= self._loop.step:
+        if node.final_step is not None or 0 < trainer.estimated_stepping_batches <= self._loop.step:
             trainer.should_stop = True
 
     def on_exception(self, exception: BaseException) -> None:
-        """Save a checkpoint if this node has left its job, because the quorum is lost or after SIGTERM."""
+        """Save a checkpoint if this node has left its job, because the job is lost or after SIGTERM."""
         super().on_exception(exception)
-        quorum = script_quorum()
-        if quorum is not None and quorum.has_left and self._loop.optimizer is not None:
+        node = script_node()
+        if node is not None and node.has_left and self._loop.optimizer is not None:
             trainer = self.lightning_module.trainer
             trainer.save_checkpoint(Path(trainer.default_root_dir, LEFT_JOB_CHECKPOINT))
 
@@ -273,9 +273,9 @@ class _BackwardSyncControl:
 
 
 def _with_seed_of_node(sampler_options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a `DistributedSampler`, such that the nodes of a quorum read different samples."""
-    quorum = script_quorum()
-    return sampler_options if quorum is None else {**sampler_options, "seed": quorum.seed}
+    """Return the options of a `DistributedSampler`, such that the nodes of an elastic job read different samples."""
+    node = script_node()
+    return sampler_options if node is None else {**sampler_options, "seed": node.seed}
 
 
 def _strategy_state_folder(checkpoint: str | Path) -> Path:

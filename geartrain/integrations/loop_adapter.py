@@ -91,7 +91,7 @@ class TrainingLoopAdapter:
         return self.strategy.effect in ("local", "gossip") or not self._step_hooks.sums_gradients
 
     def share_progress(self, step: int, schedulers: Sequence[Any], total_steps: float) -> None:
-        """Tell a quorum how many steps the library has taken, and which schedulers follow them.
+        """Tell an elastic job how many steps the library has taken, and which schedulers follow them.
 
         Args:
             total_steps: The length of the training, on which a choice of strategy depends. Not finite, or not

@@ -10,8 +10,8 @@ from transformers import Trainer, TrainerCallback
 
 from geartrain.common.errors import StrategyError
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
-from geartrain.runtime.init import script_quorum
-from geartrain.training.core.quorum import Quorum
+from geartrain.runtime.init import script_node
+from geartrain.training.core.elastic import ElasticNode
 from geartrain.training.core.strategy import Strategy
 
 
@@ -20,7 +20,7 @@ class GeartrainTrainer(Trainer):
 
     This is a subclass because the Trainer wraps the model in DDP before any callback runs. To combine it with another
     Trainer subclass, list it first among the bases. If the strategy has state, checkpoints contain a `.geartrain`
-    folder. After `geartrain.init(lighthouse=...)`, it trains as one node of that job.
+    folder. After `geartrain.init(join=...)`, it trains as one node of that job.
 
     Args:
         strategy: An attachable `Strategy`, or its string form. Other arguments are passed to `Trainer`.
@@ -55,9 +55,9 @@ class GeartrainTrainer(Trainer):
     def train(self, *args: Any, **options: Any) -> Any:
         """Run `Trainer.train`. Afterwards all workers have the same model."""
         self._checkpoint = None
-        quorum = script_quorum()
-        if quorum is not None:
-            self._follow_quorum(quorum)
+        node = script_node()
+        if node is not None:
+            self._follow_job(node)
         try:
             output = super().train(*args, **options)
             self._detach_strategy()
@@ -65,16 +65,16 @@ class GeartrainTrainer(Trainer):
         finally:
             self._loop.abort()
 
-    def _follow_quorum(self, quorum: Quorum) -> None:
+    def _follow_job(self, node: ElasticNode) -> None:
         if self.args.load_best_model_at_end:
             raise StrategyError(
-                "with a lighthouse, each node has its own checkpoints, so load_best_model_at_end would give them "
+                "in an elastic job, each node has its own checkpoints, so load_best_model_at_end would give them "
                 "different models; leave it out"
             )
-        self.args.data_seed = quorum.seed  # or all nodes would read the same samples
-        self.accelerator.dataloader_config.data_seed = quorum.seed
-        self.pop_callback(_QuorumCallback)
-        self.add_callback(_QuorumCallback(self._loop, quorum))
+        self.args.data_seed = node.seed  # or all nodes would read the same samples
+        self.accelerator.dataloader_config.data_seed = node.seed
+        self.pop_callback(_ElasticCallback)
+        self.add_callback(_ElasticCallback(self._loop, node))
 
     def training_step(self, model: nn.Module, *args: Any, **options: Any) -> Any:
         """Run a training step. The first call attaches the strategy, after any checkpoint has been loaded."""
@@ -134,18 +134,18 @@ class GeartrainTrainer(Trainer):
         super()._load_best_model()
 
 
-class _QuorumCallback(TrainerCallback):
+class _ElasticCallback(TrainerCallback):
     """Moves a Trainer that has joined a job on to its step, and stops it when the job has ended or is lost."""
 
-    def __init__(self, loop: TrainingLoopAdapter, quorum: Quorum) -> None:
+    def __init__(self, loop: TrainingLoopAdapter, node: ElasticNode) -> None:
         self._loop = loop
-        self._quorum = quorum
+        self._node = node
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **options: Any) -> None:
         state.global_step = self._loop.step - 1  # the Trainer has yet to count this one
 
     def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
-        if self._quorum.has_left:
+        if self._node.has_left:
             control.should_save = True
-        if self._quorum.has_left or self._quorum.final_step is not None:
+        if self._node.has_left or self._node.final_step is not None:
             control.should_training_stop = True

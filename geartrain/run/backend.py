@@ -24,8 +24,8 @@ from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.core.job_shape import JobShape
 from geartrain.training.core.services import default_nodes
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.elastic_task import ElasticConfig
 from geartrain.training.task.definition import Task
-from geartrain.training.task_host import QuorumConfig
 from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trainer import Trainer
 
@@ -87,13 +87,13 @@ class Backend(ABC):
         """Return where the run takes place."""
 
     @abstractmethod
-    def resolve(self, task: Task, checkpoint: CheckpointMetadata | None, quorum: QuorumConfig | None) -> Resolution:
+    def resolve(self, task: Task, checkpoint: CheckpointMetadata | None, elastic: ElasticConfig | None) -> Resolution:
         """Resolve the strategy's automatic options and the batch split. Under a launcher, all processes call this.
 
         Args:
             task: The task that the ranks run, with its learning rate scaled.
             checkpoint: The checkpoint that the run resumes from, if any.
-            quorum: The elastic job that the run joins, if any.
+            elastic: The elastic job that the run joins, if any.
         """
 
     @abstractmethod
@@ -132,7 +132,7 @@ class RealBackend(Backend):
     def describe(self) -> BackendDescription:
         return BackendDescription(cluster="local", config={"compute": "real time"})
 
-    def resolve(self, task: Task, checkpoint: CheckpointMetadata | None, quorum: QuorumConfig | None) -> Resolution:
+    def resolve(self, task: Task, checkpoint: CheckpointMetadata | None, elastic: ElasticConfig | None) -> Resolution:
         run = self._run
         speeds = None
         if run.splits_by_speed:  # equal until the workers have measured them

@@ -141,11 +141,11 @@ class TrainingOptions:
     timeout: str | None = _option(
         None, 'End a run that makes no progress for this long. Default: "10 min".', metavar="TIME"
     )
-    lighthouse: str | None = _option(
+    join: str | Path | None = _option(
         None,
-        "Join, as one node, the job of this torchft lighthouse. Its nodes may fail, leave and join.",
-        details="`workers`, `batch` and `out` are then those of this node.",
-        metavar="HOST:PORT",
+        "Join an elastic job as one node: the invite from `geartrain serve`, or its path. Default: $GEARTRAIN_JOIN.",
+        details="`workers` and `out` are then those of this node.",
+        metavar="INVITE",
     )
 
     callbacks: CallbackLike | Sequence[CallbackLike] = _option(

@@ -14,6 +14,7 @@ from geartrain.common.input_files import read_toml
 from geartrain.common.storage import is_remote
 from geartrain.run.config import TrainConfig, option_values
 from geartrain.run.run import BaseRun
+from geartrain.runtime.elastic.invite import INVITE_PREFIX
 from geartrain.tasks.registry import is_registered
 from geartrain.training.core.strategy import Strategy
 
@@ -37,6 +38,9 @@ def format_config(config: TrainConfig, run: BaseRun) -> str:
         values["strategy"] = run.strategy
     if not isinstance(values["task"], str) and run.task is not None and is_registered(run.task):
         values["task"] = run.subject
+
+    if INVITE_PREFIX in str(values["join"]):  # the invite is a secret, unlike its path
+        del values["join"]
 
     document = tomlkit.document()
     document.add(

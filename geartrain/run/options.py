@@ -15,10 +15,10 @@ from geartrain.common.units import parse_time
 from geartrain.run.arguments import argument_type_error, check_positive_number, check_target, require_int
 from geartrain.run.config import DEFAULT_CHECKPOINT_EVERY, OPTION_SPECS, TrainingOptions, option_values
 from geartrain.run.run import BaseRun
-from geartrain.runtime.quorum.lighthouse import import_torchft, parse_address
+from geartrain.runtime.elastic.invite import Invite
 from geartrain.training.callbacks import Callback, CallbackLike, StepMetrics
 from geartrain.training.early_stopping import StoppingTargets
-from geartrain.training.task_host import check_can_join_quorum
+from geartrain.training.elastic_task import check_can_join
 from geartrain.training.trackers.live import TrackerChoice
 
 SOME_FOLDER = Option("out", Placeholder("DIR"))
@@ -205,14 +205,15 @@ class RunOptions(TrainingOptions):
         """Return whether `run` is simulated, and computes its values on this machine's GPU."""
         return run.engine == "simulated" and self.device not in (None, "cpu")
 
-    def _check_lighthouse(self, run: BaseRun) -> None:
-        parse_address(self.lighthouse)
+    def _check_join(self, run: BaseRun) -> None:
+        if not isinstance(self.join, str | Path):
+            raise argument_type_error("join", self.join, "an invite or its path")
         if run.engine != "real":
-            raise ConfigurationError("{} applies only to {}", Option("lighthouse"), Option("engine", "real"))
+            raise ConfigurationError("{} applies only to {}", Option("join"), Option("engine", "real"))
         if self.epochs is not None:
             raise ConfigurationError(
                 "with {}, the length of an epoch depends on how many nodes there are; give {} instead of {}",
-                Option("lighthouse"),
+                Option("join"),
                 Option("steps"),
                 Option("epochs"),
             )
@@ -221,14 +222,14 @@ class RunOptions(TrainingOptions):
                 "with {}, each node has its own batch, so {} has none to split between them\n"
                 "  give {}, and a slow node less {}; or end each period by time, as in\n"
                 "  local_sgd:period=50,period_seconds=10",
-                Option("lighthouse"),
+                Option("join"),
                 Option("batch_split", "speed"),
                 Option("batch_split", "equal"),
                 Option("batch"),
             )
         if run.task is not None:
-            check_can_join_quorum(run.strategy, run.task, run.workers)
-        import_torchft()
+            check_can_join(run.strategy, run.task, run.workers)
+        Invite.load(self.join)
 
     def check(self, run: BaseRun) -> None:
         """Raise `ConfigurationError` if an option does not apply to `run`."""
@@ -246,8 +247,8 @@ class RunOptions(TrainingOptions):
             )
         if run.engine != "real":
             self.check_checkpoints_by_steps()
-        if self.lighthouse is not None:
-            self._check_lighthouse(run)
+        if self.join is not None:
+            self._check_join(run)
         if self.compile and run.engine != "real":
             raise ConfigurationError("{} applies only to {}", Option("compile", True), Option("engine", "real"))
 

@@ -24,10 +24,10 @@ from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import check_batch_size
+from geartrain.training.elastic_task import ElasticConfig
 from geartrain.training.results.run_result import RunCommand, RunSetup
 from geartrain.training.task.definition import Task, data_sources, has_clients, plateau_mode
 from geartrain.training.task.meta_model import build_meta_model
-from geartrain.training.task_host import QuorumConfig
 from geartrain.training.trace.run_files import to_jsonable
 from geartrain.training.trace.step_times import WARMUP_STEPS
 from geartrain.training.trainer import Trainer
@@ -80,8 +80,8 @@ def prepare(
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    quorum = _quorum_config(options, startup)
-    resolution = backend.resolve(task, startup.checkpoint, quorum)
+    elastic = _elastic_config(options, startup)
+    resolution = backend.resolve(task, startup.checkpoint, elastic)
     strategy = resolution.strategy
     if checkpoints is not None and resolution.saves_speeds:
         checkpoints = replace(checkpoints, worker_speeds=resolution.speeds)
@@ -113,7 +113,7 @@ def prepare(
         worker_speeds=resolution.speeds,
         measures_speeds=resolution.measures_speeds,
         num_clients=0 if startup.checkpoint is None else _saved_clients(startup.checkpoint, task),
-        quorum=quorum,
+        elastic=elastic,
     )
     trainer.check(run.workers, options.seed)
     if trainer.checkpoints is not None:
@@ -122,8 +122,8 @@ def prepare(
         trainer = replace(trainer, checkpoints=replace(trainer.checkpoints, rebuilt=rebuilt))
 
     notes = list(task.notes)
-    if options.lighthouse is not None:
-        notes.append(f"workers, batch size, loss and timing cover this node only (lighthouse {options.lighthouse})")
+    if options.join is not None:
+        notes.append("workers, batch size, loss and timing cover this node only")
     notes += resolution.notes
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
         notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
@@ -138,15 +138,15 @@ def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
     return int(read_state(start.state_folder(0))["batches"].get("clients", 0))
 
 
-def _quorum_config(options: RunOptions, startup: Startup) -> QuorumConfig | None:
-    """Return how to join the lighthouse, if there is one. A node draws its data order once, and keeps it on resume."""
-    if options.lighthouse is None:
+def _elastic_config(options: RunOptions, startup: Startup) -> ElasticConfig | None:
+    """Return how to join the elastic job, if there is one. A node draws its data order once, and keeps it on resume."""
+    if options.join is None:
         return None
     if startup.checkpoint is None:
         seed = current_launch().on_rank_zero(lambda: secrets.randbits(31))
     else:
         seed = startup.checkpoint.run["data order"]
-    return QuorumConfig(lighthouse=options.lighthouse, timeout=parse_timeout(options.timeout), seed=seed)
+    return ElasticConfig(invite=str(options.join), timeout=parse_timeout(options.timeout), seed=seed)
 
 
 def _checkpoint_label(run: BaseRun) -> str:

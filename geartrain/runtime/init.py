@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
+
 from geartrain.runtime.real.script_context import script_context
 from geartrain.runtime.thread_ranks import thread_rank_context
 from geartrain.training.core.context import Context
-from geartrain.training.core.quorum import Quorum
+from geartrain.training.core.elastic import ElasticNode
 
-_lighthouse: str | None = None
+JOIN_VARIABLE = "GEARTRAIN_JOIN"
+"""The environment variable that holds the invite to an elastic job, or its path."""
+
+_invite: str | None = None
 
 
-def init(*, lighthouse: str | None = None) -> Context:
+def init(*, join: str | os.PathLike[str] | None = None) -> Context:
     """Initialize distributed training in your own script and return this rank's `Context`.
 
     Under torchrun, srun, mpirun, Ray Train or a PyTorchJob, the context covers all launched processes
@@ -22,22 +27,28 @@ def init(*, lighthouse: str | None = None) -> Context:
     until the default group changes.
 
     Args:
-        lighthouse: HOST:PORT of torchft's lighthouse. This launch is then one node of an elastic job.
-            The context covers only this node, but an attached strategy communicates with all nodes.
+        join: The invite from `geartrain serve`, or its path; by default, `GEARTRAIN_JOIN`. This launch is then one node
+            of an elastic job. The context covers only this node, and an attached strategy exchanges with all nodes.
 
     Example:
         ctx = geartrain.init()
         print(ctx.rank, ctx.num_workers, ctx.device)
     """
-    global _lighthouse
+    global _invite
     ctx = thread_rank_context() or script_context()
-    lighthouse = lighthouse or _lighthouse  # also for a new context, after a library has replaced the default group
-    if lighthouse is not None and ctx.quorum is None:
-        ctx.join_quorum(lighthouse)
-        _lighthouse = lighthouse
+    invite = _default_invite() if join is None else os.fspath(join)
+    if invite is not None and ctx.elastic is None:
+        ctx.join_job(invite)
+        _invite = invite  # also for a new context, after a library has replaced the default group
     return ctx
 
 
-def script_quorum() -> Quorum | None:
-    """Return the quorum that the script has joined with `init`. If it has not, this initializes nothing."""
-    return None if _lighthouse is None else init().quorum
+def script_node() -> ElasticNode | None:
+    """Return this script's node if it is part of an elastic job. If it is not, this initializes nothing."""
+    return None if _default_invite() is None else init().elastic
+
+
+def _default_invite() -> str | None:
+    if thread_rank_context() is not None:  # a simulation never joins the job that the environment names
+        return None
+    return _invite or os.environ.get(JOIN_VARIABLE) or None

@@ -209,7 +209,7 @@ class RealTimeAgreement(StepAgreement):
 
     def __init__(self, ctx: Context, completed_steps: int, interval: float) -> None:
         self._rank = ctx.rank
-        self._quorum = ctx.quorum
+        self._elastic = ctx.elastic
         self._interval = interval or math.inf
         self._log = ctx.control_plane.open_coordination_log(REQUEST_LOG_NAME)
         self._schedule = RequestSchedule()
@@ -268,7 +268,7 @@ class RealTimeAgreement(StepAgreement):
             self._next_boundary = steps + 1
             due: set[RequestKind] = set()
             for scheduled in list(self._schedule.kinds_by_steps):
-                if scheduled <= steps:  # a node that joins a quorum skips steps
+                if scheduled <= steps:  # a node that joins an elastic job skips steps
                     due |= self._schedule.kinds_by_steps.pop(scheduled)
             if "reserve" in due:
                 due.remove("reserve")
@@ -340,8 +340,8 @@ class RealTimeAgreement(StepAgreement):
             if self._preemption_time is not None:  # a launcher signals every process
                 return
             self._preemption_time = time.monotonic()
-            if self._quorum is not None:  # an exchange may take longer than the scheduler waits
-                self._quorum.leave()
+            if self._elastic is not None:  # an exchange may take longer than the scheduler waits
+                self._elastic.leave()
         self._undecided[self._num_requests] = _UndecidedRequest(request)
         self._log.post(RequestAnswer(self._rank, self._num_requests, self._next_boundary))
         self._num_requests += 1

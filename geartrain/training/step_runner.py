@@ -84,7 +84,7 @@ class StepRunner:
         if not ctx.uses_meta_tensors:
             # Random numbers depend only on the seed, the data shard and the step. So they stay correct after resuming
             # with another layout, where saved generator states would not.
-            seed = ctx.seed if ctx.quorum is None else ctx.quorum.seed
+            seed = ctx.seed if ctx.elastic is None else ctx.elastic.seed
             seed_rng(derive_seed(seed, self._rng_stream, f"step {step}"))
         if self._has_zero_lr():
             self._steps_at_zero_lr += 1

@@ -21,6 +21,7 @@ from typing import Any
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
+from geartrain.common.job_record import JobSpec
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.training.callbacks import Callback
@@ -29,6 +30,7 @@ from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointMa
 from geartrain.training.checkpointer import Checkpointer, TrainState
 from geartrain.training.compilation import CompiledBlocks
 from geartrain.training.core.context import Context
+from geartrain.training.core.elastic import unsupported_strategy_error
 from geartrain.training.core.hooks import hint_if_slow
 from geartrain.training.core.optimizer_step import collect_optimizers
 from geartrain.training.core.parameter_guard import ParameterGuard
@@ -36,7 +38,6 @@ from geartrain.training.core.protocols import (
     PreparesData,
     SendsWeightsToEvaluate,
 )
-from geartrain.training.core.quorum import unsupported_strategy_error
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import (
     OnLostWorker,
@@ -51,6 +52,7 @@ from geartrain.training.core.sync_batch_norm import (
 from geartrain.training.core.training_step import HookedWorker
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.early_stopping import ReachedTarget, StoppingTargets
+from geartrain.training.elastic_task import ElasticConfig, ElasticTaskLoop
 from geartrain.training.evaluator import Evaluator
 from geartrain.training.loop_clock import LoopClock
 from geartrain.training.loss_history import LossHistory
@@ -68,9 +70,8 @@ from geartrain.training.task.client_batches import ClientBatches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import check_shards_can_be_shared
-from geartrain.training.task_host import QuorumConfig, TaskHost
 from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.work import QuorumWorkSource, Work, WorkSource
+from geartrain.training.work import ElasticWorkSource, Work, WorkSource
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,7 +155,7 @@ class Trainer:
         max_trace_entries: Bounds each rank's log; see `ControlPlane.limit_rank_log`. None keeps all of it in memory.
         averages_replicas: Whether to evaluate the mean of the replicas, or else the leader's own model.
         hint_after: Seconds of waiting for gradients after which to log the strategy's hint; None: never.
-        quorum: The job that these ranks join as one node, if any. `batch` is then that of this node.
+        elastic: The job that these ranks join as one node, if any. `batch` is then that of this node.
 
     Calling it returns a `WorkerResult` on a worker, and None on a service.
 
@@ -186,12 +187,12 @@ class Trainer:
     max_trace_entries: int | None = None
     averages_replicas: bool = True
     hint_after: float | None = None
-    quorum: QuorumConfig | None = None
+    elastic: ElasticConfig | None = None
 
     @property
     def data_seed(self) -> int:
-        """The seed of the data order, which differs between the nodes of a quorum."""
-        return self.seed if self.quorum is None else self.quorum.seed
+        """The seed of the data order, which differs between the nodes of an elastic job."""
+        return self.seed if self.elastic is None else self.elastic.seed
 
     def check(self, num_workers: int, seed: int = 0) -> None:
         """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
@@ -280,8 +281,8 @@ class Trainer:
             batch_sizes = self.local_batch_sizes(ctx)
             with untimed():
                 rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
-        if self.quorum is not None:
-            ctx.join_quorum(self.quorum.lighthouse, self.quorum.timeout, self.quorum.seed)
+        if self.elastic is not None:
+            ctx.join_job(self.elastic.invite, self.elastic.timeout, self.elastic.seed)
         with collect_optimizers() as optimizers:
             participant = worker or ctx.bind(self.strategy, self.task)
         check_eval_mode(self.strategy, participant, optimizers)
@@ -306,8 +307,8 @@ class Trainer:
                 check_whole_replicas(ctx, self.disks, participant.model_state_dict())
             return _WorkerLoop(self, ctx, participant, rounds, batch_sizes, checkpoint_manager, plateau).run()
         finally:
-            if ctx.quorum is not None:
-                ctx.quorum.close()
+            if ctx.elastic is not None:
+                ctx.elastic.close()
             if checkpoint_manager:
                 checkpoint_manager.close()
             participant.close()
@@ -317,8 +318,8 @@ def check_finished(record: RunRecord) -> None:
     """Raise `RunError` unless the `Trainer` that produced `record` ran to its end, and so has a final model."""
     results = [result for result in record.results if result is not None]  # services and lost workers have none
     nonfinite_steps = [result.nonfinite_step for result in results if result.nonfinite_step is not None]
-    exit_steps = [result.preempted_step for result in results]
-    exit_step = max(filter(None, exit_steps), default=None)
+    exit_steps = [result.preempted_step for result in results if result.preempted_step is not None]
+    exit_step = max(exit_steps, default=None)
     error: RunError
     if nonfinite_steps:
         error = NonFiniteLossError(
@@ -437,14 +438,13 @@ class _WorkerLoop:
     def _create_work_source(self, ctx: Context, rounds: Rounds) -> WorkSource:
         trainer = self._trainer
         worker = self._worker
-        if ctx.quorum is None:
+        if ctx.elastic is None:
             return WorkSource(trainer.steps, worker, self._batches, rounds)
-        if not (ctx.quorum.has_membership and isinstance(worker, HookedWorker)):
+        if not (ctx.elastic.has_membership and isinstance(worker, HookedWorker)):
             raise unsupported_strategy_error(trainer.strategy)
-        job = {"strategy": str(trainer.strategy), "steps": str(trainer.steps), "seed": str(ctx.seed)}
-        first_batch = make_worker_batches(trainer, ctx, self._batch_sizes).take()
-        host = TaskHost(ctx.quorum, worker, self._guard, self._average, job, trainer.batch, first_batch)
-        return QuorumWorkSource(trainer.steps, worker, self._batches, rounds, host)
+        spec = JobSpec(strategy=str(trainer.strategy), steps=trainer.steps, recipe={"seed": str(ctx.seed)})
+        loop = ElasticTaskLoop(ctx.elastic, worker, self._guard, self._average, spec)
+        return ElasticWorkSource(trainer.steps, worker, self._batches, rounds, loop)
 
     def run(self) -> WorkerResult:
         try:
@@ -466,7 +466,7 @@ class _WorkerLoop:
         self._work_source.start(first_step)
 
         requested: set[RequestKind] = set()
-        while self._work_source.has_work() and not self._should_stop(requested):
+        while not self._should_stop(requested) and self._work_source.has_work():
             work = self._get_work()
             result = self._step(work)
             step = self._commit(work, result)
@@ -476,6 +476,11 @@ class _WorkerLoop:
                 self._evaluator.evaluate(step)
             requested = self._report(step)
             self._checkpointer.save_if_due(step, requested)
+
+        if self._work_source.has_left and "preemption" not in requested:  # it left while it waited for work
+            requested = {"preemption"}
+            if self._work_source.completed_steps > first_step:
+                self._checkpointer.save_if_due(self._work_source.completed_steps - 1, requested)
 
         self._checkpointer.report_completed(wait=True)
         is_finite = self._history.check()

@@ -14,10 +14,10 @@ from geartrain.training.core.protocols import (
     EndsEarly,
 )
 from geartrain.training.core.worker import Worker
+from geartrain.training.elastic_task import ElasticTaskLoop, describe_rounds
 from geartrain.training.rounds import Rounds
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.sharded_batches import ShardedBatches
-from geartrain.training.task_host import TaskHost, describe_rounds
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,39 +126,50 @@ class WorkSource:
             self._rounds.load_other_layout(checkpoint_manager.read_client_states())
 
 
-class QuorumWorkSource(WorkSource):
+class ElasticWorkSource(WorkSource):
     """Hands out the steps of an elastic job, which this node may join late or leave early."""
 
     waits_for_lost_workers = False
 
-    def __init__(self, steps: int, worker: Worker, batches: Batches, rounds: Rounds, host: TaskHost) -> None:
+    def __init__(self, steps: int, worker: Worker, batches: Batches, rounds: Rounds, loop: ElasticTaskLoop) -> None:
         super().__init__(steps, worker, batches, rounds)
-        self._host = host
+        self._loop = loop
 
     def start(self, first_step: int) -> None:
         super().start(first_step)
-        self._host.begin(first_step)
+        self._loop.begin(first_step)
+
+    def has_work(self) -> bool:
+        if not super().has_work():
+            return False
+        assignment = self._loop.node.begin_step()
+        self.completed_steps = self._loop.step
+        return assignment is not None
 
     def commit(self, work: Work) -> bool:
-        step = self._host.end_step()  # a node that has just joined skips to the step of the others
-        if self._host.quorum.final_step is not None:
-            return False
-        self.completed_steps = step + 1
-        return True
+        self._loop.node.end_step()
+        return super().commit(work)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "elastic": self._loop.node.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any], checkpoint_manager: CheckpointManager) -> None:
+        super().load_state_dict(state, checkpoint_manager)
+        self._loop.node.load_state_dict(state.get("elastic", {}))
 
     @property
     def job_steps(self) -> int:
-        return self._host.step
+        return self._loop.step
 
     @property
     def has_left(self) -> bool:
-        return self._host.quorum.has_left
+        return self._loop.node.has_left
 
     def raise_if_lost(self, *, is_saved: bool) -> None:
-        self._host.raise_if_lost(is_saved=is_saved)
+        self._loop.raise_if_lost(is_saved=is_saved)
 
     def finish(self, finish_strategy: Callable[[], None]) -> None:
-        self._host.finish(finish_strategy)
+        self._loop.finish(finish_strategy)
 
     def notes(self) -> list[str]:
-        return [describe_rounds(self._host.quorum.rounds_by_num_hosts)]
+        return [describe_rounds(self._loop.node.rounds_by_num_nodes)]

@@ -35,9 +35,8 @@ from geartrain.common.units import format_time
 from geartrain.run.arguments import resolve_worker_count
 from geartrain.run.device import select_device
 from geartrain.run.execute import shared_temporary_folder
+from geartrain.runtime.elastic.loopback_nodes import run_as_nodes
 from geartrain.runtime.launch.launch import current_launch, join_launch
-from geartrain.runtime.quorum.lighthouse import loopback_lighthouse
-from geartrain.runtime.quorum.loopback_hosts import run_as_hosts
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.prediction.estimate import predict_one
@@ -393,7 +392,7 @@ class _FamilyTester:
         try:
             with loopback_lighthouse(min_hosts=2) as first, loopback_lighthouse(min_hosts=2) as second:
                 run_node = partial(_run_quorum_node, self._make_task, result.strategy, self._device, (first, second))
-                outcomes = run_as_hosts([partial(run_node, halves[:, node], node, folder) for node in range(2)])
+                outcomes = run_as_nodes([partial(run_node, halves[:, node], node, folder) for node in range(2)])
         except Exception as error:
             return replace(result, outcome="failed", reason=f"training failed: {error}", details=traceback.format_exc())
         errors = torch.tensor([plain_loop.weight_error(torch.tensor(weights)) for weights, _ in outcomes])
@@ -481,7 +480,7 @@ def _run_quorum_node(
             workers=1,
             batch=tokens.shape[1],
             device=device,
-            lighthouse=lighthouse,
+            join=lighthouse,
             out=folder / name,
             resume=True,
             evaluate=False,

@@ -159,7 +159,7 @@ FLAGS = {
         "--keep-best",
         "--keep-checkpoints",
         "--layer-groups",
-        "--lighthouse",
+        "--join",
         "--log-every",
         "--log-to",
         "--lr-scale",

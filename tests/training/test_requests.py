@@ -28,7 +28,7 @@ def test_drifting_workers_agree_on_every_request(clock, seed, monkeypatch):
 
     def train(rank):
         rng = random.Random(seed * WORKERS + rank)
-        ctx = SimpleNamespace(rank=rank, num_workers=WORKERS, control_plane=control_plane, quorum=None)
+        ctx = SimpleNamespace(rank=rank, num_workers=WORKERS, control_plane=control_plane, elastic=None)
         agreement = RealTimeAgreement(ctx, 0, 0.0) if clock == "real" else VirtualTimeAgreement(ctx, 0)
         planned = {
             rng.randrange(1, 5): StepRequest("checkpoint"),

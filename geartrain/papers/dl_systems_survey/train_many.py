@@ -128,8 +128,8 @@ def train_many(config: TrainManyConfig) -> TrainManyResult:
         KeyboardInterrupt: After Ctrl-C, once the checkpoints are saved.
     """
     _check_config(config)
-    if config.lighthouse is not None:
-        raise ConfigurationError("the nodes of a {} train one model together; give one task", Option("lighthouse"))
+    if config.join is not None:
+        raise ConfigurationError("with {}, all nodes train one model together; give one task", Option("join"))
     options = RunOptions.for_training(config)
     with join_launch(config.timeout, config.engine) as launch:
         workers = config.workers or default_num_workers(config.engine, config.device)

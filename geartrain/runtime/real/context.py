@@ -211,14 +211,14 @@ class RealContext(Context):
         with self._lock:
             if purpose not in self._rngs:
                 generator = torch.Generator(self.device)
-                seed = self.seed if self.quorum is None else self.quorum.seed  # every node has a rank 0
+                seed = self.seed if self.elastic is None else self.elastic.seed  # every node has a rank 0
                 self._rngs[purpose] = generator.manual_seed(derive_seed(seed, self.rank, purpose))
             return self._rngs[purpose]
 
-    def join_quorum(self, lighthouse: str, timeout: float | None = None, seed: int | None = None) -> None:
-        from geartrain.runtime.quorum.membership import TorchftQuorum  # only elastic jobs need it
+    def join_job(self, invite: str, timeout: float | None = None, seed: int | None = None) -> None:
+        from geartrain.runtime.elastic.node import connect_node  # only elastic jobs need it
 
-        self.quorum = TorchftQuorum(self, self.recorder, lighthouse, timeout or DEFAULT_TIMEOUT, seed)
+        self.elastic = connect_node(self, self.recorder, invite, timeout or DEFAULT_TIMEOUT, seed)
 
     def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         name = f"group-{self._num_groups}"

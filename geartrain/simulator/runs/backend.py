@@ -32,8 +32,8 @@ from geartrain.simulator.workload.spec import Workload
 from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.core.framework import EAGER
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.elastic_task import ElasticConfig
 from geartrain.training.task.definition import Task
-from geartrain.training.task_host import QuorumConfig
 from geartrain.training.trace.rank_log import RunRecord
 from geartrain.training.trainer import Trainer
 
@@ -49,7 +49,7 @@ class ChoiceRequest:
         workload: The description of a training step, or None if the task cannot be traced.
         placement: The workers on the run's cluster.
         checkpoint: The checkpoint that the run resumes from, if any.
-        quorum: The elastic job that the run joins as one node, if any.
+        elastic: The elastic job that the run joins as one node, if any.
     """
 
     run: Run
@@ -60,7 +60,7 @@ class ChoiceRequest:
     compute_model: ComputeModel
     engine: Engine
     checkpoint: CheckpointMetadata | None
-    quorum: QuorumConfig | None
+    elastic: ElasticConfig | None
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ class ClusterBackend(Backend):
         """The engine that executes the run."""
         return _engine_for(self.run, self.engines)
 
-    def resolve(self, task: Task, checkpoint: CheckpointMetadata | None, quorum: QuorumConfig | None) -> Resolution:
+    def resolve(self, task: Task, checkpoint: CheckpointMetadata | None, elastic: ElasticConfig | None) -> Resolution:
         run = self.run
         placement = self.placement
         engine = self.engine  # an unusable compute model must fail before any output is written
@@ -130,7 +130,7 @@ class ClusterBackend(Backend):
                 compute_model=compute_model,
                 engine=engine,
                 checkpoint=checkpoint,
-                quorum=quorum,
+                elastic=elastic,
             )
             chosen = choose(request)
             placement.speeds = chosen.speeds or placement.speeds

@@ -39,7 +39,7 @@ class FedAvg(LocalSGD):
     Use it to study federated learning, or with an `aggregator`; otherwise the all-reduce of `local_sgd` is faster. In
     a task, the server is one more process. It has the cluster's next machine, or shares that of the first worker if
     there is none. A simulated server is slowed by its machine's events, but does not die or leave with it. In your own
-    loop and across sharded replicas, the first worker serves. With a lighthouse, use `local_sgd`.
+    loop and across sharded replicas, the first worker serves. In an elastic job, use `local_sgd`.
 
     Example:
         >>> str(FedAvg(period=8, outer_optimizer="adam"))

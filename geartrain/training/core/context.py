@@ -23,8 +23,8 @@ from geartrain.common.options import Option
 from geartrain.common.seeding import derive_seed
 from geartrain.training.core.control_plane import ControlPlane
 from geartrain.training.core.datagrams import DatagramEndpoint
+from geartrain.training.core.elastic import ElasticNode
 from geartrain.training.core.membership import AllWorkers, Members, Membership, MemberSource, SharedState
-from geartrain.training.core.quorum import Quorum
 
 if TYPE_CHECKING:
     from geartrain.training.core.strategy import Strategy
@@ -113,7 +113,7 @@ class Context(ABC):
         has_clients: Whether the task's data belongs to clients.
         changes_clients: Whether this worker runs another client in each round.
         roster: Chooses the members among the workers, unless all take part in every round. For `membership`.
-        quorum: The job of several nodes that this one is part of, or None. All else here describes this node alone.
+        elastic: This node's place in an elastic job, or None. All else here describes this node alone.
     """
 
     rank: int
@@ -133,7 +133,7 @@ class Context(ABC):
     has_clients = False
     changes_clients = False
     roster: MemberSource | None = None
-    quorum: Quorum | None = None
+    elastic: ElasticNode | None = None
 
     @cached_property
     def num_clients(self) -> int:
@@ -153,7 +153,7 @@ class Context(ABC):
     @property
     def members_can_change(self) -> bool:
         """Whether a round may have other members than the `num_workers` workers, even if there is only one of those."""
-        return self.roster is not None or self.quorum is not None
+        return self.roster is not None or self.elastic is not None
 
     def bind(self, strategy: Strategy, task: Task) -> Worker | Service:
         """Create this rank's worker or service with `Strategy.bind`. A timing-only run may substitute its own."""
@@ -167,9 +167,15 @@ class Context(ABC):
         """
         if self.roster is not None:
             return self.roster.membership(shared_state)
-        if self.quorum is not None:
-            return self.quorum.membership(shared_state)
+        if self.elastic is not None:
+            return self.elastic.membership(shared_state, self.local_members())
         return AllWorkers(Members(group=self.workers, nodes=self.nodes[: self.num_workers]))
+
+    def local_members(self) -> Members:
+        """Return this launch's workers in a new process group. All workers call this at the same point."""
+        group = self.group(range(self.num_workers))
+        assert group is not None, "this rank is a worker"
+        return Members(group=group, nodes=self.nodes[: self.num_workers])
 
     def ignoring_lost_member(self) -> AbstractContextManager[None]:
         """Return a context that ends at the error of a collective whose member was lost, if members can change."""
@@ -177,17 +183,15 @@ class Context(ABC):
             return suppress(RuntimeError)
         return nullcontext()
 
-    def join_quorum(self, lighthouse: str, timeout: float | None = None, seed: int | None = None) -> None:
-        """Set `quorum`. All workers call this at the same point, before they create their strategy.
+    def join_job(self, invite: str, timeout: float | None = None, seed: int | None = None) -> None:
+        """Set `elastic`. All workers call this at the same point, before they create their strategy.
 
         Args:
-            lighthouse: The address of torchft's lighthouse.
-            timeout: Seconds to wait for a quorum, and after which a node without progress is given up.
-            seed: See `Quorum.seed`. By default, it is random.
+            invite: The invite to an elastic job, or its path.
+            timeout: Seconds to wait for the server or the state, and after which a node without progress is given up.
+            seed: See `ElasticNode.seed`. By default, it is random.
         """
-        raise ConfigurationError(
-            "{} requires a real run, but this one is simulated; leave it out", Option("lighthouse")
-        )
+        raise ConfigurationError("{} requires a real run, but this one is simulated; leave it out", Option("join"))
 
     @abstractmethod
     def rng(self, purpose: str) -> torch.Generator:

@@ -29,8 +29,8 @@ class Members:
         nodes: Node index of each group rank.
         rejoined: Whether this worker was away, and has just received the shared state. What it has computed belongs
             to older weights, so its weight in this round must be zero.
-        node_share: In a quorum, a worker knows its weight only relative to the others of its node. This is the factor
-            that makes it relative to all members.
+        node_share: In an elastic job, a worker knows its weight only relative to the others of its node. This is the
+            factor that makes it relative to all members.
     """
 
     group: dist.ProcessGroup

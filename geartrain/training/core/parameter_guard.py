@@ -304,7 +304,7 @@ class ParameterGuard:
             problem = f"is frozen in step {self._step}"
         else:
             return
-        alternative = "use ddp" if self._ctx.quorum is None else "use ddp without a lighthouse"
+        alternative = "use ddp" if self._ctx.elastic is None else "use ddp outside of an elastic job"
         raise StrategyError(
             f"{name} {problem}, and {self._strategy} decides at the start which parameters it trains.\n"
             f"  {alternative}, or leave it trainable and run its layer under torch.no_grad() while it must not learn"

@@ -61,11 +61,11 @@ class _ReplicaContext:
     ignoring_lost_member = Context.ignoring_lost_member
 
     def membership(self, shared_state: SharedState) -> Membership:
-        quorum = self._parent.quorum
-        if quorum is None:
+        elastic = self._parent.elastic
+        if elastic is None:
             return Context.membership(cast("Context", self), shared_state)
         [shard] = [index for index, ranks in enumerate(self._peers) if self._parent.rank in ranks]
-        return quorum.membership(shared_state, shard)
+        return elastic.membership(shared_state, Context.local_members(cast("Context", self)), shard)
 
     def __getattr__(self, name: str) -> Any:
         if name in ("mesh", "datagrams", "tensor_shared_within_node"):

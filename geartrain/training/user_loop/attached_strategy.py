@@ -8,10 +8,11 @@ from torch import Tensor
 
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.hooks import StepHooks
+from geartrain.training.user_loop.elastic_loop import ElasticUserLoop
 from geartrain.training.user_loop.loaded_weights import LoadedWeights
-from geartrain.training.user_loop.loop_host import LoopHost
 
 _STEP_KEY = "step of the job"
+_NODE_KEY = "elastic job"
 _SKIPPED_KEY = "skipped steps"
 
 
@@ -26,13 +27,15 @@ class AttachedStrategy:
         num_skipped: The steps that this worker has skipped since its last one, and that its schedulers still lack.
     """
 
-    def __init__(self, step_hooks: StepHooks, loaded_weights: LoadedWeights, host: LoopHost | None = None) -> None:
+    def __init__(
+        self, step_hooks: StepHooks, loaded_weights: LoadedWeights, elastic_loop: ElasticUserLoop | None = None
+    ) -> None:
         self.step_hooks = step_hooks
         self.is_attached = True
         self._loaded_weights = loaded_weights
-        self._host = host
+        self._elastic_loop = elastic_loop
         self._step = 0
-        self.shared: list[Any] = [] if host is None else host.shared
+        self.shared: list[Any] = [] if elastic_loop is None else elastic_loop.shared
         self.has_read_step = False
         self.num_skipped = 0
 
@@ -42,18 +45,18 @@ class AttachedStrategy:
 
     @property
     def step(self) -> int:
-        """The number of steps since `attach`, or with a lighthouse those of the job.
+        """The number of steps since `attach`, or in an elastic job those of the job.
 
         It jumps when this node joins, and with `period_seconds` over the steps for which this worker has no time.
         """
         self.has_read_step = True
-        return self._step if self._host is None else self._host.step
+        return self._step if self._elastic_loop is None else self._elastic_loop.step
 
     @step.setter
     def step(self, value: int) -> None:
         self._step = value
-        if self._host is not None:
-            self._host.step = value
+        if self._elastic_loop is not None:
+            self._elastic_loop.step = value
 
     def share(self, *objects: Any) -> None:
         """Send the `state_dict()` of these objects, such as schedulers, to nodes that join. Call before the first step.
@@ -65,8 +68,8 @@ class AttachedStrategy:
     def end_step(self) -> None:
         """Count a step. The hooks of `attach` call this."""
         self._step += 1
-        if self._host is not None:
-            self._host.end_step()
+        if self._elastic_loop is not None:
+            self._elastic_loop.end_step()
 
     def observe(self, loss: Tensor) -> None:
         """Pass this worker's mean loss, once per step, to a strategy that adapts to it."""
@@ -77,8 +80,10 @@ class AttachedStrategy:
         """Return the strategy's state on this worker. Call between steps."""
         self._check_attached()
         state = self.step_hooks.state_dict()
-        if self._host is None and self.step_hooks.pace is None:
+        if self._elastic_loop is None and self.step_hooks.pace is None:
             return state
+        if self._elastic_loop is not None:
+            state = {**state, _NODE_KEY: self._elastic_loop.node.state_dict()}
         return {**state, _STEP_KEY: self.step, _SKIPPED_KEY: self.num_skipped}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -88,6 +93,9 @@ class AttachedStrategy:
         state = dict(state)
         self.step = state.pop(_STEP_KEY, self.step)
         self.num_skipped = state.pop(_SKIPPED_KEY, 0)
+        node_state = state.pop(_NODE_KEY, {})
+        if self._elastic_loop is not None:
+            self._elastic_loop.node.load_state_dict(node_state)
         self.step_hooks.load_state_dict(state)
 
     def _check_attached(self) -> None:

@@ -9,7 +9,7 @@ from geartrain.training.core.strategy import Strategy
 
 @runtime_checkable
 class ChoosesStrategy(Protocol):
-    """`StepHooks` that choose a strategy after the first steps of a user's loop, and only then join a quorum.
+    """`StepHooks` that choose a strategy after the first steps of a user's loop, and only then join an elastic job.
 
     Attributes:
         chosen: That strategy, or None before the choice.

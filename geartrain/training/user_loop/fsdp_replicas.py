@@ -31,7 +31,7 @@ def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) 
         return None
     # The largest mesh spans the replica. Some parameters may be sharded over only a part of it.
     ranks = max((mesh.mesh.flatten() for mesh in meshes), key=len)
-    if len(ranks) >= ctx.num_workers and ctx.quorum is None:  # in a quorum, the other replicas are on other nodes
+    if len(ranks) >= ctx.num_workers and ctx.elastic is None:  # an elastic job has replicas on other nodes
         return None
     check_supports_sharded_replicas(strategy)
     is_fully_sharded = all(_is_fully_sharded(parameter, len(ranks)) for parameter in parameters)

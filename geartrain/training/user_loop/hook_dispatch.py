@@ -33,8 +33,8 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.strategy_metrics import checked_metrics
 from geartrain.training.user_loop.attached_strategy import AttachedStrategy
+from geartrain.training.user_loop.elastic_loop import ElasticUserLoop
 from geartrain.training.user_loop.loaded_weights import LoadedWeights
-from geartrain.training.user_loop.loop_host import LoopHost
 from geartrain.training.user_loop.manual_sync import ManualGradSyncDetector
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
@@ -101,14 +101,16 @@ class HookDispatcher:
         self._scaler: GradScaler | None = None
         self._loss_scale: float | None = None  # of the strategy's state; known once a scaler has stepped
 
-    def register_hooks(self, step_hooks: StepHooks, user_optimizer: Optimizer, host: LoopHost | None = None) -> None:
+    def register_hooks(
+        self, step_hooks: StepHooks, user_optimizer: Optimizer, elastic_loop: ElasticUserLoop | None = None
+    ) -> None:
         """Register all hooks. `user_optimizer` is the loop's optimizer, or a library's wrapper around it."""
         self.step_hooks = step_hooks
         self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
-        self.attached_strategy = AttachedStrategy(step_hooks, self.loaded_weights, host)
-        self._host = host
-        if host is not None:  # the gradients that hosts exchange are still scaled
-            host.get_scaler = lambda: self._scaler if step_hooks.sums_gradients else None
+        self.attached_strategy = AttachedStrategy(step_hooks, self.loaded_weights, elastic_loop)
+        self._elastic_loop = elastic_loop
+        if elastic_loop is not None:  # the gradients that hosts exchange are still scaled
+            elastic_loop.get_scaler = lambda: self._scaler if step_hooks.sums_gradients else None
         optimizer = self._loop.optimizer
         if step_hooks.pace is not None:
             self.skipper = StepSkipper(step_hooks.pace, self.attached_strategy, optimizer, self._skip_step)
@@ -153,8 +155,8 @@ class HookDispatcher:
                 "  convert the model before attach"
             )
         if not self._in_backward:  # PyTorch has no hook for the start of backward, so the first gradient marks it
-            if self._host is not None:
-                self._host.begin_step()
+            if self._elastic_loop is not None:
+                self._elastic_loop.begin_step()
             self._in_backward = True
             self._has_run_backward = True
             self._backward_count += 1
@@ -257,8 +259,8 @@ class HookDispatcher:
 
     def _begin_optimizer_step(self, *, has_closure: bool) -> None:
         self._check_trainable_parameters_unchanged()
-        if self._host is not None:
-            self._host.begin_step()
+        if self._elastic_loop is not None:
+            self._elastic_loop.begin_step()
         if not has_closure:
             self.sync_pending_gradients()
         if self._manual_sync_detector.detect_manual_sync():
@@ -333,8 +335,8 @@ class HookDispatcher:
         """Assume that `scaler` is this loop's, until the first step shows which one is."""
         if not self._has_run_backward:
             self._scaler = scaler
-            if self._host is not None:
-                self._host.load_scaler_state()
+            if self._elastic_loop is not None:
+                self._elastic_loop.load_scaler_state()
 
     def step_with_scaler(self, scaler: GradScaler, scaler_step: Callable[[], Any]) -> Any:
         """Run `scaler_step`. If it skips the update, the strategy still takes its step, as it does in a task."""

@@ -29,7 +29,7 @@ LOOPBACK = MeasuredLink(latency=20e-6, bandwidth=2.5e9)
 """Stands for links within a machine that were not measured."""
 
 _WIDE_AREA = MeasuredLink(latency=0.01, bandwidth=100e6 / 8)
-"""Assumed by a node that starts a quorum alone, and so has no link to measure yet."""
+"""Assumed by a node that starts an elastic job alone, and so has no link to measure yet."""
 
 _TYPICAL_GPU = "a100-sxm4-80gb"
 """Gives the ratio of a codec's time to a step's, which hardly depends on the model of GPU."""
@@ -137,7 +137,7 @@ def measure_hardware(ctx: Context, members: Members, step_time: float | None, sa
 
 
 def with_future_node(hardware: Hardware) -> Hardware:
-    """Return the nodes of a quorum. If there is only one, add another like it, behind a wide-area link."""
+    """Return the nodes of an elastic job. If there is only one, add another like it, behind a wide-area link."""
     if hardware.network is not None:
         return hardware
     return Hardware(

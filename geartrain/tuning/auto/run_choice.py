@@ -23,11 +23,11 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.context import Context
 from geartrain.training.core.exchange_timer import GivesHint, StepSplit
 from geartrain.training.core.membership import Members
+from geartrain.training.elastic_task import ElasticConfig
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.step_time import measure_step_times
 from geartrain.training.task.definition import Task
 from geartrain.training.task.meta_model import build_meta_model
-from geartrain.training.task_host import QuorumConfig
 from geartrain.tuning.auto.choice import AutoJob, Choice, choose, find_layout, with_batch_shares
 from geartrain.tuning.auto.hardware import (
     Hardware,
@@ -65,7 +65,7 @@ class _Chooser:
     request: ChoiceRequest
 
     def choose(self) -> Choice:
-        """Return the choice: that of the checkpoint, that of the quorum, or a new one."""
+        """Return the choice: that of the checkpoint, that of the job, or a new one."""
         start = self.request.checkpoint
         if start is None:
             return self._choose_anew()
@@ -99,7 +99,7 @@ class _Chooser:
             samples=math.ceil(run.batch / run.workers),
             times_step=plain.fits_with_margin,
             nominal=None if run.engine == "real" else nominal,
-            quorum=self.request.quorum,
+            elastic=self.request.elastic,
         )
         record = self.request.engine.run(program, run.cluster, workers=run.workers, seed=self.request.options.seed)
         if record.interrupted:
@@ -107,7 +107,7 @@ class _Chooser:
         found: Hardware | str = launch.on_rank_zero(lambda: record.results[0])
         if isinstance(found, str):
             return self.auto.keep(found, JOINED)
-        hardware = found if self.request.quorum is None else with_future_node(found)
+        hardware = found if self.request.elastic is None else with_future_node(found)
         return choose(with_batch_shares(self._job_on(hardware))).with_reason("Measured", hardware.describe())
 
     def _nodes(self) -> tuple[int, ...]:
@@ -127,7 +127,7 @@ class _Chooser:
         return Hardware(nodes=nodes, memory=device_memory(device, workers_here), has_gpus=device.type == "cuda")
 
     def _reason_not_to_measure(self, step_time: float) -> str | None:
-        if self.request.quorum is not None:  # the others may have chosen already
+        if self.request.elastic is not None:  # the others may have chosen already
             return None
         if self.request.run.workers == 1:
             return "one worker has nothing to exchange"
@@ -161,7 +161,7 @@ class _Chooser:
             compute_model = Roofline()
         batch = run.batch
         placement = with_step_times(cluster, hardware, workload, compute_model)
-        if self.request.quorum is None:
+        if self.request.elastic is None:
             set_node_speeds(placement, workload, batch, compute_model)
         elif hardware.network is not None:  # each node has a batch of its own
             batch = round(hardware.samples * len(hardware.nodes))
@@ -179,7 +179,7 @@ class _Chooser:
             task=self.request.task if is_trained else None,
             steps=steps if is_trained else None,  # the steps of a workload stand for a long run
             exact=self.auto.exact,
-            is_elastic=self.request.quorum is not None,
+            is_elastic=self.request.elastic is not None,
         )
 
 
@@ -225,7 +225,7 @@ class _HardwareMeasurement:
     samples: int
     times_step: bool
     nominal: Hardware | None
-    quorum: QuorumConfig | None
+    elastic: ElasticConfig | None
 
     def __call__(self, ctx: Context) -> Hardware | str:
         seconds = None
@@ -239,8 +239,8 @@ class _HardwareMeasurement:
         def measure(members: Members) -> Hardware:
             return measure_hardware(ctx, members, own_seconds, self.samples, memory)
 
-        if self.quorum is None:
+        if self.elastic is None:
             return measure(Members(group=ctx.workers, nodes=ctx.nodes))
-        ctx.join_quorum(self.quorum.lighthouse, self.quorum.timeout, self.quorum.seed)
-        assert ctx.quorum is not None
-        return ctx.quorum.find_strategy_or_measure(measure)
+        ctx.join_job(self.elastic.invite, self.elastic.timeout, self.elastic.seed)
+        assert ctx.elastic is not None
+        return ctx.elastic.find_strategy_or_measure(measure)

@@ -56,7 +56,7 @@ class Auto(CostBasedChoice, Strategy):
 
     A simulated run knows its cluster. Real nodes measure their links and their steps in a few seconds. In your own
     loop, the first three steps are those of `ddp`, and are timed. A resumed run keeps the choice, and a node that
-    joins a quorum takes that of the job.
+    joins an elastic job takes that of the job.
 
     Differs from the paper: it has none. The steps that each combination needs were measured on two small models.
 
@@ -196,14 +196,14 @@ class AutoHooks(StepHooks):
         self._step_times: list[float] = []
         self.chosen: Strategy | None = None
         self.remaining_steps: int | None = None
-        # Without overlap, the time until the end of backward is all compute. A node joins its quorum after the choice.
-        quorum = ctx.quorum
-        ctx.quorum = None
+        # Without overlap, the time until the end of backward is all compute. A node joins its job after the choice.
+        elastic = ctx.elastic
+        ctx.elastic = None
         try:
             self._use(DDP(overlap=False).attach(ctx, loop))
         finally:
-            ctx.quorum = quorum
-        if ctx.uses_meta_tensors or (ctx.num_workers == 1 and quorum is None):
+            ctx.elastic = elastic
+        if ctx.uses_meta_tensors or (ctx.num_workers == 1 and elastic is None):
             self._switch(DDP())
         else:
             self._step_begin = ctx.clock.now()
@@ -249,10 +249,10 @@ class AutoHooks(StepHooks):
         def measure(members: Members) -> Hardware:
             return measure_hardware(ctx, members, step_time, samples=1, memory=memory)
 
-        if ctx.quorum is None:
+        if ctx.elastic is None:
             hardware = measure(Members(group=ctx.workers, nodes=ctx.nodes[: ctx.num_workers]))
         else:
-            found = ctx.quorum.find_strategy_or_measure(measure)
+            found = ctx.elastic.find_strategy_or_measure(measure)
             if isinstance(found, str):
                 return self._auto.keep(found, JOINED)
             hardware = with_future_node(found)
@@ -267,7 +267,7 @@ class AutoHooks(StepHooks):
             compute_model=compute_model,
             steps=self.remaining_steps,
             exact=self._auto.exact,
-            is_elastic=ctx.quorum is not None,
+            is_elastic=ctx.elastic is not None,
             builds_model=False,
         )
         with untimed():

@@ -25,8 +25,8 @@ from geartrain.run.preparation import prepare
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.runs.backend import ClusterBackend
 from geartrain.strategies.registry import parsable_text
+from geartrain.training.elastic_task import check_can_join
 from geartrain.training.shares import split_global_batch
-from geartrain.training.task_host import check_can_join_quorum
 from geartrain.training.trace.run_files import pretty_json
 from geartrain.training.trainer import Trainer
 from geartrain.tuning.compare.comparison import Comparison
@@ -134,8 +134,8 @@ class SearchResult(Result):
             document["out"] = (self.out / TRAINED_DIR).as_posix()
         if lines := self._flags_by_node():
             document.add(tomlkit.nl())
-            lighthouse = Option("lighthouse", "ADDRESS").as_flag()
-            document.add(tomlkit.comment(f"For fault tolerance, add `{lighthouse}` and each node's share:"))
+            join = Option("join", "INVITE").as_flag()
+            document.add(tomlkit.comment(f"For fault tolerance, add `{join}` and each node's share:"))
             for line in lines:
                 document.add(tomlkit.comment(line))
         return tomlkit.dumps(document)
@@ -148,7 +148,7 @@ class SearchResult(Result):
         return prepared.trainer, backend.placement
 
     def _flags_by_node(self) -> list[str]:
-        """Return a line for each kind of node, with its part of the winner. Empty unless several can form a quorum."""
+        """Return a line for each kind of node, with its part of the winner, if they can form an elastic job."""
         if self.winner is None:
             return []
         trainer, placement = self._prepare(self.winner)
@@ -156,7 +156,7 @@ class SearchResult(Result):
         if len(set(nodes)) == 1:
             return []
         try:
-            check_can_join_quorum(trainer.strategy, trainer.task, len(nodes))
+            check_can_join(trainer.strategy, trainer.task, len(nodes))
         except ConfigurationError:
             return []
         sizes = split_global_batch(self.winner.batch, nodes, placement.speeds)

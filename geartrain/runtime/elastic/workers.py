@@ -1,4 +1,4 @@
-"""The workers of one host, which are present in a quorum or absent from it together."""
+"""The workers of one node, which are present in an elastic job or absent from it together."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from geartrain.common.torch_compat import ForwardingGroup
 from geartrain.training.core.context import Context
 
 _BEAT_SECONDS = 0.5
-_SILENCE_SECONDS = 2.0  # it adds to the time until other hosts give this one up; chosen
+_SILENCE_SECONDS = 2.0  # it adds to the time until other nodes give this one up; chosen
 
 
-class HostWorkers:
-    """Lets the workers of one host exchange small JSON values."""
+class NodeWorkers:
+    """Lets the workers of one node exchange small JSON values."""
 
     def __init__(self, ctx: Context) -> None:
         self.rank = ctx.rank
@@ -40,17 +40,17 @@ class HostWorkers:
 
 
 class WorkerHeartbeats:
-    """Tells each worker of a host whether all of them are running, until it is closed. All must create one.
+    """Tells each worker of a node whether all of them are running, until it is closed. All must create one.
 
-    A frozen worker blocks the others of its host, whose threads would go on assuring other hosts that it is alive.
+    A frozen worker blocks the others of its node, whose threads would go on assuring other nodes that it is alive.
 
     Args:
-        host_id: See `Request.host`.
+        node_id: See `Request.node`.
     """
 
-    def __init__(self, ctx: Context, host_id: str) -> None:
+    def __init__(self, ctx: Context, node_id: str) -> None:
         self._rank = ctx.rank
-        self._keys = [f"geartrain/heartbeat/{host_id}/{rank}" for rank in range(ctx.num_workers)]
+        self._keys = [f"geartrain/heartbeat/{node_id}/{rank}" for rank in range(ctx.num_workers)]
         self._heard = [time.monotonic()] * ctx.num_workers
         self._closed = threading.Event()
         self._thread = None

@@ -1,10 +1,9 @@
-"""A user's training loop as a host of a quorum."""
+"""A user's training loop as a node of an elastic job."""
 
 from __future__ import annotations
 
 import signal
 import threading
-import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -16,32 +15,32 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.errors import RunError, StrategyError
-from geartrain.training.core.quorum import Quorum, QuorumHost
+from geartrain.common.job_record import JobSpec
+from geartrain.training.core.elastic import ElasticLoop, ElasticNode
 from geartrain.training.core.stateful import on_devices_of
 
 
-class LoopHost(QuorumHost):
-    """Counts the job's steps, and stops the loop once the host has left the quorum.
+class ElasticUserLoop(ElasticLoop):
+    """Counts the job's steps, and stops the loop once the node has left the job.
 
     Args:
-        get_strategy: Returns the strategy, or None while it is being chosen. Until then, the host trains alone.
+        get_strategy: Returns the strategy, or None while it is being chosen. Until then, the node trains alone.
 
     Attributes:
-        shared: The objects, such as schedulers, whose state a host that joins gets, in the order of their sharing.
-        get_scaler: Returns the loop's gradient scaler if it must be equal on all hosts.
+        shared: The objects, such as schedulers, whose state a node that joins gets, in the order of their sharing.
+        get_scaler: Returns the loop's gradient scaler if it must be equal on all nodes.
     """
 
     def __init__(
         self,
-        quorum: Quorum,
+        node: ElasticNode,
         model: nn.Module,
         optimizer: Optimizer,
         get_strategy: Callable[[], object | None],
-        num_workers: int,
     ) -> None:
-        super().__init__(model, optimizer, {"optimizer": type(optimizer).__name__}, num_workers)
+        super().__init__(model, [optimizer], JobSpec(strategy=""))
         self._get_strategy = get_strategy
-        self.quorum = quorum
+        self.node = node
         self.shared: list[Any] = []
         self.get_scaler: Callable[[], Any] = lambda: None
         self._scaler_state: dict[str, Any] | None = None
@@ -49,15 +48,14 @@ class LoopHost(QuorumHost):
         self._had_left = False  # at the end of the last step
         self._cleanup = ExitStack()
         self._input_hooks: list[RemovableHandle] = []
-        self._begin_at_first_forward()
+        self._begin_steps_at_forward()
         self._leave_on_sigterm()
 
-    def _begin_at_first_forward(self) -> None:
-        """A strategy may open its first round there. The loop may call any module, not only the whole model."""
+    def _begin_steps_at_forward(self) -> None:
+        """A strategy may open its round there. The loop may call any module, not only the whole model."""
 
         def on_forward(module: nn.Module, args: Any, kwargs: Any) -> None:  # a method would be copied with the model
             if self._input_hooks and module.training and torch.is_grad_enabled():
-                self.note_first_batch({"args": dict(enumerate(args)), "kwargs": kwargs})
                 self.begin_step()
 
         for module in self.model.modules():
@@ -74,61 +72,66 @@ class LoopHost(QuorumHost):
             return
 
         def on_signal(signum: int, frame: Any) -> None:
-            self.quorum.leave()
+            self.node.leave()
             previous(signum, frame)
 
         signal.signal(signal.SIGTERM, on_signal)
         self._cleanup.callback(signal.signal, signal.SIGTERM, previous)
 
     def begin_step(self) -> None:
-        """Call before a step communicates or updates anything. Raises `RunError` if the host has left the job."""
+        """Call before a step communicates or updates anything. Raises `RunError` if the node has left the job."""
         if self._had_left:
             raise self._left_error()
         strategy = self._get_strategy()
-        if self._has_begun or strategy is None:
+        if strategy is None:
             return
-        self.job["strategy"] = str(strategy)
+        if not self._has_begun:
+            self._begin(str(strategy))
+        if self.node.begin_step() is None and self.node.has_left:
+            raise self._left_error()
+
+    def _begin(self, strategy: str) -> None:
         self._has_begun = True
-        self._remove_input_hooks()
-        if "initial_lr" in self.optimizer.param_groups[0] and not self.shared:
+        [optimizer] = self.optimizers
+        if "initial_lr" in optimizer.param_groups[0] and not self.shared:
             raise StrategyError(
-                "the optimizer has a scheduler, which on a host that joins later would start from the beginning\n"
+                "the optimizer has a scheduler, which on a node that joins later would start from the beginning\n"
                 "  call geartrain.attached(optimizer).share(scheduler) before the first step"
             )
         if any(isinstance(item, ReduceLROnPlateau) for item in self.shared):
             raise StrategyError(
-                "each host evaluates by itself, so ReduceLROnPlateau could give them different learning rates\n"
+                "each node evaluates by itself, so ReduceLROnPlateau could give them different learning rates\n"
                 "  use a schedule that follows the steps"
             )
-        self.job["shared objects"] = ", ".join(type(item).__name__ for item in self.shared)
-        self.quorum.begin(self)  # only now, because the loop may have loaded a checkpoint inside the block
+        shared = ", ".join(type(item).__name__ for item in self.shared)
+        self.spec = JobSpec(strategy=strategy, recipe={"optimizer": type(optimizer).__name__, "shared objects": shared})
+        self.node.begin(self)  # only now, because the loop may have loaded a checkpoint inside the block
 
     def end_step(self) -> None:
         """Call after each step."""
-        self.step += 1
-        if self.quorum.final_step is not None:
-            self.step = max(self.step, self.quorum.final_step)
-        self._had_left = self.quorum.has_left
+        if self._has_begun:
+            self.node.end_step()
+        else:
+            self.step += 1
+        self._had_left = self.node.has_left
 
     def finish(self, finish_strategy: Callable[[], None]) -> None:
-        """End the job. Raises `RunError` if the quorum was lost."""
+        """End the job. Raises `RunError` if the job was lost."""
         if not self._has_begun:
             self.begin_step()
         if not self._has_begun:
-            raise RunError("the loop has ended before a strategy was chosen, so this host has trained alone; give ddp")
-        self.quorum.begin_finishing()
-        finish_strategy()
-        self.quorum.end()
-        if self.quorum.failure is not None and self.quorum.final_step is None:
+            raise RunError("the loop has ended before a strategy was chosen, so this node has trained alone; give ddp")
+        self.node.finish(finish_strategy)
+        if self.node.failure is not None and self.elastic.final_step is None:
             raise self._left_error()
 
     def _left_error(self) -> RunError:
-        reason = self.quorum.failure or "it has received SIGTERM"
-        return RunError(f"this host has left the job after step {self.step}: {reason}", step=self.step)
+        reason = self.node.failure or "it has received SIGTERM"
+        return RunError(f"this node has left the job after step {self.step}: {reason}", step=self.step)
 
     def close(self) -> None:
         """Fall silent, and remove the hooks and the signal handler."""
-        self.quorum.close()
+        self.node.close()
         self._remove_input_hooks()
         self._cleanup.close()
 
@@ -148,17 +151,8 @@ class LoopHost(QuorumHost):
         self.load_scaler_state()
 
     def load_scaler_state(self) -> None:
-        """Give the scaler the state of the other hosts, which may have arrived before the loop first used it."""
+        """Give the scaler the state of the other nodes, which may have arrived before the loop first used it."""
         scaler = self.get_scaler()
         if scaler is not None and self._scaler_state:
             scaler.load_state_dict(self._scaler_state)
             self._scaler_state = None
-
-    def report_same_data(self, other: str) -> None:
-        # Not an error, because the first input of a module may be the same for all batches.
-        warnings.warn(
-            f"this host has begun with the same batch as the one at {other}; give each host its own data, or shuffle "
-            "it with the seed ctx.quorum.seed",
-            RuntimeWarning,
-            stacklevel=1,
-        )

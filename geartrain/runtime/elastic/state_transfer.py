@@ -15,8 +15,8 @@ from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
-from geartrain.runtime.quorum.group import STATE_TAG
-from geartrain.runtime.quorum.links import Links, from_message, to_message
+from geartrain.runtime.elastic.group import STATE_TAG
+from geartrain.runtime.elastic.links import Links, from_message, to_message
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.local_shards import local_tensor
 
@@ -98,7 +98,7 @@ def _dump_state(state: Mapping[str, Any], describe: Callable[[Tensor], dict[str,
             return {"$array": torch.from_numpy(np.array(value))}
         if not isinstance(value, Tensor):
             raise ConfigurationError(
-                f"the state for a host that joins holds {value!r:.80}, which is not plain data\n"
+                f"the state for a node that joins holds {value!r:.80}, which is not plain data\n"
                 "  let state_dict() return tensors, numbers, strings, and lists and dictionaries of them"
             )
         return describe(value)

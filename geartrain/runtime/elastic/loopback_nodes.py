@@ -1,4 +1,4 @@
-"""Runs functions as the separate hosts of a quorum, in processes of this machine."""
+"""Runs functions as the separate nodes of an elastic job, in processes of this machine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from geartrain.runtime.launch.launch import LaunchedJob, replace_launcher
 T = TypeVar("T")
 
 
-def run_as_hosts(functions: Sequence[Callable[[], T]]) -> list[T]:
+def run_as_nodes(functions: Sequence[Callable[[], T]]) -> list[T]:
     """Call each function in a new process, which has no launcher and at most one GPU, and return their results.
 
     Raises:
@@ -30,23 +30,23 @@ def run_as_hosts(functions: Sequence[Callable[[], T]]) -> list[T]:
     with ExitStack() as stack:
         processes: list[ChildProcess] = []
         stack.callback(stop_processes, processes, grace=0)
-        hosts: dict[Connection, int] = {}
+        nodes: dict[Connection, int] = {}
         for index, function in enumerate(functions):
             receiver, sender = multiprocessing.Pipe(duplex=False)
-            hosts[stack.enter_context(receiver)] = index
-            with temporary_environ(_gpu_of_host(index)):
-                processes.append(ChildProcess("spawn", partial(_run_host, function), sender))
+            nodes[stack.enter_context(receiver)] = index
+            with temporary_environ(_gpu_of_node(index)):
+                processes.append(ChildProcess("spawn", partial(_run_node, function), sender))
         results: dict[int, T] = {}
-        while hosts:
-            for ready in wait(list(hosts)):
+        while nodes:
+            for ready in wait(list(nodes)):
                 assert isinstance(ready, Connection), "only those were given"
-                index = hosts.pop(ready)
+                index = nodes.pop(ready)
                 results[index] = _receive_result(ready, index)
         return [results[index] for index in range(len(functions))]
 
 
-def _gpu_of_host(index: int) -> dict[str, str]:
-    """Return the variable that gives a host one of this process's GPUs. Hosts may share it, since they use no NCCL."""
+def _gpu_of_node(index: int) -> dict[str, str]:
+    """Return the variable that gives a node one of this process's GPUs. Nodes may share it, since they use no NCCL."""
     count = torch.cuda.device_count()
     if count == 0:
         return {}
@@ -55,9 +55,9 @@ def _gpu_of_host(index: int) -> dict[str, str]:
     return {"CUDA_VISIBLE_DEVICES": names[index % count]}
 
 
-def _run_host(function: Callable[[], object], sender: Connection) -> None:
+def _run_node(function: Callable[[], object], sender: Connection) -> None:
     replace_launcher(lambda timeout: nullcontext(LaunchedJob()))  # the inherited variables describe the parent
-    logging.getLogger("geartrain.runtime.quorum").setLevel(logging.ERROR)  # these hosts are not the user's
+    logging.getLogger("geartrain.runtime.elastic").setLevel(logging.ERROR)  # these nodes are not the user's
     try:
         sender.send((function(), None, None))
     except Exception as error:
@@ -68,7 +68,7 @@ def _receive_result(receiver: Connection, index: int) -> Any:
     try:
         result, message, details = receiver.recv()
     except EOFError:
-        raise RunError(f"the process of host {index} has died") from None
+        raise RunError(f"the process of node {index} has died") from None
     if message is not None:
-        raise RunError(f"host {index}: {message}") from RuntimeError(details)
+        raise RunError(f"node {index}: {message}") from RuntimeError(details)
     return result
