@@ -13,11 +13,10 @@ import os
 import pkgutil
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
 
@@ -35,7 +34,6 @@ from geartrain.common.units import format_time
 from geartrain.run.arguments import resolve_worker_count
 from geartrain.run.device import select_device
 from geartrain.run.execute import shared_temporary_folder
-from geartrain.runtime.elastic.loopback_nodes import run_as_nodes
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import ComputeModel
@@ -73,7 +71,6 @@ _CORE_FAMILIES = {
     "local": "local_sgd:period=1",
     "decentralized": "dpsgd:graph=uniform,order=adapt_then_combine",
     "servers": "parameter_server",
-    "quorum": "ddp",
 }
 """The strategy that stands for each family. `degree` is the smallest divisor of the number of workers above 1."""
 
@@ -365,8 +362,6 @@ class _FamilyTester:
 
     def test(self, family: str, strategy: str, folder: Path) -> FamilyResult:
         result = FamilyResult(family=family, strategy=strategy, outcome="not checked")
-        if family == "quorum":
-            return current_launch().on_rank_zero(lambda: self._test_quorum(result, folder))
         if self._workers == 1 and family not in _FAMILIES_FOR_ONE_WORKER:
             return replace(result, reason="this needs at least two workers")
         phase = "training"
@@ -382,24 +377,6 @@ class _FamilyTester:
         except Exception as error:
             return replace(result, outcome="failed", reason=f"{phase} failed: {error}", details=traceback.format_exc())
         return replace(result, step_time=resumed.timing.step_time, predicted_step_time=self._predict(strategy))
-
-    def _test_quorum(self, result: FamilyResult, folder: Path) -> FamilyResult:
-        if find_spec("torchft") is None:
-            return replace(result, outcome="skipped", reason="this needs torchft: pip install 'geartrain[quorum]'")
-        halves = self._tokens.view(STEPS, 2, -1, _SEQ_LEN).clone()
-        halves[_RESUME_STEP, 1] = halves[_RESUME_STEP, 0]  # a node's samples do not count in the step in which it joins
-        plain_loop = self._train_plain_loop(halves.flatten(0, 2))
-        try:
-            with loopback_lighthouse(min_hosts=2) as first, loopback_lighthouse(min_hosts=2) as second:
-                run_node = partial(_run_quorum_node, self._make_task, result.strategy, self._device, (first, second))
-                outcomes = run_as_nodes([partial(run_node, halves[:, node], node, folder) for node in range(2)])
-        except Exception as error:
-            return replace(result, outcome="failed", reason=f"training failed: {error}", details=traceback.format_exc())
-        errors = torch.tensor([plain_loop.weight_error(torch.tensor(weights)) for weights, _ in outcomes])
-        result = replace(result, weight_error=errors.max().item(), step_time=outcomes[0][1])
-        if not errors.max() <= _TOLERANCE:
-            return replace(result, outcome="failed", reason="a node's model has other weights than the plain loop's")
-        return replace(result, outcome="passed")
 
     def _num_workers_for(self, strategy: str) -> int:
         if current_launch().is_launched:  # a server takes one of its processes
@@ -459,41 +436,6 @@ class _FamilyTester:
         except GeartrainError as error:
             logger.info("No prediction for %s: %s", strategy, error)
             return None
-
-
-def _run_quorum_node(
-    make_task: Callable[..., Task],
-    strategy: str,
-    device: str,
-    lighthouses: Sequence[str],
-    batches: Tensor,
-    node: int,
-    folder: Path,
-) -> tuple[list[float], float | None]:
-    """Train both halves of the steps, each with a lighthouse, and return the final weights and the step time."""
-
-    def train_node(tokens: Tensor, steps: int, lighthouse: str, name: str) -> RunResult:
-        return train(
-            make_task(loss=_loss, train_data=_dataset(tokens.flatten(0, 1))),
-            strategy=strategy,
-            steps=steps,
-            workers=1,
-            batch=tokens.shape[1],
-            device=device,
-            join=lighthouse,
-            out=folder / name,
-            resume=True,
-            evaluate=False,
-            timeout=_TIMEOUT,
-            progress=False,
-        )
-
-    train_node(batches, _RESUME_STEP, lighthouses[0], f"node-{node}")
-    if node == 0:
-        result = train_node(batches, STEPS, lighthouses[1], "node-0")
-    else:
-        result = train_node(batches[_RESUME_STEP:], STEPS, lighthouses[1], "new-node")
-    return _flat_weights(result.model).tolist(), result.timing.step_time
 
 
 def _dataset(tokens: Tensor) -> TensorDataset:
