@@ -69,11 +69,10 @@ def checked_files() -> list[Path]:
     # The fake CUDA device has to patch PyTorch's internals.
     exempt = {
         PACKAGE / "common/torch_compat",
-        PACKAGE / "user_scripts/fake_cuda",
+        ROOT / "tests/fake_cuda",
+        ROOT / "tests/strategies/model_parallel/execution/test_evaluation.py",  # looks at storages without loading them
         compat_tests / "test_private_api.py",
         ROOT / "tests/simulator/simulated/test_context.py",  # polls the default store, as scripts do
-        ROOT / "tests/user_scripts/memory/test_verdict.py",  # opens a snapshot in PyTorch's own viewer
-        ROOT / "tests/user_scripts/fake_cuda/test_cuda_rules.py",  # float8 and int8 matmuls have no public name
     }
     return [path for path in sources(*folders) if exempt.isdisjoint({path, *path.parents})]
 

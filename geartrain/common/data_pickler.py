@@ -1,4 +1,4 @@
-"""A pickler for datasets that go to other processes of this host, and must not grow on the way."""
+"""A pickler for datasets that go to other processes of this node, and must not grow on the way."""
 
 from __future__ import annotations
 

@@ -45,8 +45,8 @@ _SIZE_UNITS = (
     | _prefixed_unit_factors("bit", _BYTES_PER_BIT)
     | _prefixed_unit_factors("b", _BYTES_PER_BIT)
 )
-_RATE_UNITS = {f"{unit}/s": factor for unit, factor in _SIZE_UNITS.items()}
-_RATE_UNITS |= _prefixed_unit_factors("bps", _BYTES_PER_BIT, binary=False)  # as providers and speed tests write it
+_BANDWIDTH_UNITS = {f"{unit}/s": factor for unit, factor in _SIZE_UNITS.items()}
+_BANDWIDTH_UNITS |= _prefixed_unit_factors("bps", _BYTES_PER_BIT, binary=False)  # as providers and speed tests write it
 _TIME_UNITS = {
     "s": Fraction(1),
     "ms": Fraction(1, 10**3),
@@ -169,8 +169,8 @@ class Quantity:
 
 
 BANDWIDTH = Quantity(
-    name="rate",
-    units=_RATE_UNITS,
+    name="bandwidth",
+    units=_BANDWIDTH_UNITS,
     example="25 Gbit/s",
     display_units=("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s"),
     round_trip_units=("B/s", "bit/s", "kbit/s", "Mbit/s", "Gbit/s", "kB/s", "MB/s", "GB/s", "TB/s"),
@@ -298,5 +298,5 @@ def format_flops(value: float) -> str:
 
 
 def format_exact(value: float, quantity: QuantityName) -> str:
-    """Return the shortest string that parses back to exactly `value`, e.g. "25 Gbit/s" for a rate of 3.125e9."""
+    """Return the shortest string that parses back to exactly `value`, e.g. "25 Gbit/s" for 3.125e9 bytes/s."""
     return QUANTITIES[quantity].format_exact(value)

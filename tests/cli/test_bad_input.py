@@ -85,7 +85,7 @@ topology = { kind = "star", link = { bandwidth = "1 Gbit/s", latency = "50 us" }
     [
         ("devices_per_node = 1", "devices_per_node = 2147483648", "less than or equal to 131072"),
         ("count = 4", "count = 99999999999", "is not a count; give an integer, 1 to 2,147,483,647"),
-        ("1 Gbit/s", "1e-300 bit/s", "'1e-300 bit/s' is too small: a rate is zero, or from 1 bit/s"),
+        ("1 Gbit/s", "1e-300 bit/s", "'1e-300 bit/s' is too small: a bandwidth is zero, or from 1 bit/s"),
         ("50 us", "1e300 s", "'1e300 s' is too large: a time is zero"),
     ],
 )

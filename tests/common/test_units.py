@@ -71,7 +71,7 @@ def test_number_without_unit_raises(bare):
     with pytest.raises(UnitError) as caught:
         units.parse_bandwidth(bare)
     assert str(caught.value) == (
-        f'{bare!r} has no unit. Write a rate as a string with a unit, like "25 Gbit/s"; case matters.'
+        f'{bare!r} has no unit. Write a bandwidth as a string with a unit, like "25 Gbit/s"; case matters.'
     )
 
 
@@ -165,8 +165,8 @@ def test_readable_format_keeps_three_digits(quantity, data):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("1e-300 bit/s", "is too small: a rate is zero, or from 1 bit/s to"),
-        ("1e40 GB/s", "is too large: a rate is zero"),
+        ("1e-300 bit/s", "is too small: a bandwidth is zero, or from 1 bit/s to"),
+        ("1e40 GB/s", "is too large: a bandwidth is zero"),
         ("1e200 s", "is too large: a time is zero"),
         ("1e30 GiB", "is too large: a size is zero"),
     ],

@@ -55,6 +55,8 @@ def _bindings(num_gpus):
         "_cuda_resetPeakMemoryStats": memory.gpu.reset_peak,
         "_cuda_hostMemoryStats": lambda: {"allocated_bytes": asdict(memory.pinned)},
         "_cuda_resetPeakHostMemoryStats": memory.pinned.reset_peak,
+        "_nccl_version": lambda: 2 << 32 | 27 << 16,
+        "_nccl_version_suffix": lambda: b"",
         "_get_accelerator": lambda *args: torch.device("cuda"),
         "_accelerator_getAccelerator": lambda: torch.device("cuda"),
         "_accelerator_getDeviceIndex": lambda: current.device,

@@ -6,6 +6,7 @@ streams (`streams`, `sanitizer`) and device memory (`memory`). It has no timing,
 
 import gc
 import importlib
+import itertools
 import multiprocessing.connection
 import os
 import pickle
@@ -16,10 +17,15 @@ import warnings
 from contextlib import ExitStack
 
 import torch
+import torch.distributed as dist
 
 from geartrain.common.torch_compat import SLOW_IMPORTS
-from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV, BoundTCPStore
+from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV, create_server_store
 from tests.fake_cuda import driver, sanitizer
+
+_PRELOADED_MODULES = (*SLOW_IMPORTS, "geartrain.train", "torch.distributed._tools", "torch.distributed.checkpoint")
+
+_group_numbers = itertools.count()
 
 
 class ProcessError(AssertionError):
@@ -47,7 +53,7 @@ def launch_with_fake_gpus(function, ranks=2, *, gpus_per_node=None):
         StreamRaceError: If a rank has a race.
     """
     gpus_per_node = gpus_per_node or ranks
-    store = BoundTCPStore(LOOPBACK_ADDRESS, 0, None, True, wait_for_workers=False)
+    store = create_server_store()
     environments = []
     for rank in range(ranks):
         environment = {
@@ -66,8 +72,16 @@ def launch_with_fake_gpus(function, ranks=2, *, gpus_per_node=None):
     return _run_processes(function, environments, gpus_per_node)
 
 
+def init_process_group(device="cuda"):
+    """Create a launched rank's default group, as a user's script does: NCCL for "cuda", and gloo for "cpu"."""
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    store, rank, world_size = next(dist.rendezvous("env://"))
+    store = dist.PrefixStore(f"group-{next(_group_numbers)}", store)  # an earlier group has left its addresses
+    dist.init_process_group("nccl" if device == "cuda" else "gloo", store=store, rank=rank, world_size=world_size)
+
+
 def _run_processes(function, environments, num_gpus):
-    for name in (*SLOW_IMPORTS, "geartrain.train"):  # once, and before PyTorch is patched
+    for name in _PRELOADED_MODULES:  # once, and before PyTorch is patched
         importlib.import_module(name)
     with ExitStack() as stack:
         ranks = {}

@@ -2,7 +2,6 @@
 
 import copy
 import io
-import os
 from contextlib import nullcontext
 from datetime import timedelta
 
@@ -12,14 +11,15 @@ import torch.distributed as dist
 from torch import nn
 
 from tests.fake_cuda import activity, nccl, sanitizer
-from tests.fake_cuda.processes import ProcessError, StreamRaceError, launch_with_fake_gpus, with_fake_gpu
+from tests.fake_cuda.processes import (
+    ProcessError,
+    StreamRaceError,
+    init_process_group,
+    launch_with_fake_gpus,
+    with_fake_gpu,
+)
 
 pytestmark = pytest.mark.multi
-
-
-def init_nccl():
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-    dist.init_process_group("nccl")
 
 
 def test_operators_reject_mixed_devices():
@@ -132,7 +132,7 @@ def test_memory_is_counted_until_it_is_freed():
 
 def test_nccl_rejects_what_only_gloo_accepts():
     def work():
-        init_nccl()
+        init_process_group()
         values = torch.ones(4, device="cuda")
         with pytest.raises(RuntimeError, match="device type cpu"):
             dist.all_reduce(values.cpu())
@@ -150,7 +150,7 @@ def test_nccl_rejects_what_only_gloo_accepts():
 
 def test_waiting_for_a_collective_orders_only_the_current_stream():
     def work():
-        init_nccl()
+        init_process_group()
         values = torch.ones(4, device="cuda")
         handle = dist.all_reduce(values, async_op=True)
         with torch.cuda.stream(torch.cuda.Stream()):
@@ -165,7 +165,7 @@ def test_waiting_for_a_collective_orders_only_the_current_stream():
 
 def test_groups_that_are_used_in_different_orders_time_out():
     def work():
-        init_nccl()
+        init_process_group()
         groups = [dist.new_group(), dist.new_group()]
         nccl.TIMEOUT = timedelta(seconds=0.1)
         with pytest.raises(RuntimeError, match=r"Timed out|closed|reset"):

@@ -1,6 +1,6 @@
 """One host of the jobs in `test_quorum_on_gpus.py`: python -m tests.faults.quorum_gpu_host HOST WORKERS JOBS
 
-It is a simulation of its own, whose ranks reach the lighthouse and the other host over real sockets. Host 0 begins each
+It is a launch of its own, whose ranks reach the lighthouse and the other host over real sockets. Host 0 begins each
 job alone, and host 1 joins it after `JOIN_STEP`. Later, one exchange fails and is repeated.
 """
 
@@ -8,26 +8,20 @@ import contextlib
 import json
 import os
 import sys
-import threading
+import time
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from geartrain.user_scripts.fake_cuda import rng
-from geartrain.user_scripts.ranks.context import RankProcessContext
-from geartrain.user_scripts.ranks.run import simulate_script
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-from geartrain.runtime.quorum import membership
 from geartrain.runtime.quorum.lighthouse import Lighthouse
 from geartrain.runtime.quorum.membership import TorchftQuorum
-from geartrain.simulator.compute.models import ConstantCompute
-from geartrain.training.trace.rank_log import RankLog
-from tests.conformance.harness import CLUSTER
-from tests.conformance.simulated_gpu_script import before, draw_as_on_cpu, sanitize, seen
+from geartrain.runtime.real.context import RealContext
+from tests.conformance.gpu_runs import before
+from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
 
 STEPS = 14
 JOIN_STEP = 7  # no round is open after it, so the host always joins the same one
@@ -47,7 +41,7 @@ class Host:
         if self.index == 0 and steps == JOIN_STEP:
             Path(f"{self.name}-running").touch()
             wait_for(f"{self.name}-asked")
-            threading.Event().wait(1.0)  # for that request to reach the lighthouse
+            time.sleep(1.0)  # for that request to reach the lighthouse
 
     def on_request(self):
         if self.index == 1:
@@ -59,22 +53,9 @@ class Host:
             quorum._group.links.abort("the test has cut the link")
 
 
-class NoHeartbeats:
-    """Simulated workers take turns, so the wall clock cannot tell whether one is frozen."""
-
-    def __init__(self, ctx, host_id):
-        pass
-
-    def are_all_alive(self):
-        return True
-
-    def close(self):
-        pass
-
-
 def wait_for(name):
     while not Path(name).exists():
-        threading.Event().wait(0.02)  # `time.sleep` takes only virtual time
+        time.sleep(0.02)
 
 
 def build_model():
@@ -128,7 +109,7 @@ class RunningLoss:
 
 def run_loop(host, strategy, device, lighthouse):
     """A user's loop, which on a GPU runs on a stream of its own and keeps its learning rate there."""
-    dist.init_process_group("gloo" if device == "cpu" else "nccl")
+    init_process_group(device)
     ctx = gt.init(lighthouse=lighthouse)
     with torch.cuda.stream(torch.cuda.Stream()) if device == "cuda" else contextlib.nullcontext():
         torch.manual_seed(host.index)
@@ -153,33 +134,23 @@ def run_loop(host, strategy, device, lighthouse):
 
 
 def run_rank(host, jobs):
-    def join_quorum(ctx, lighthouse, timeout=None, seed=None):  # a simulation refuses a lighthouse
-        recorder = getattr(ctx, "recorder", None) or RankLogRecorder(RankLog(ctx.rank, "worker"))
-        host.quorum = TorchftQuorum(ctx, recorder, lighthouse, 600.0, seed=host.index)
+    def join_quorum(ctx, lighthouse, timeout=None, seed=None):
+        host.quorum = TorchftQuorum(ctx, ctx.recorder, lighthouse, 600.0, seed=host.index)  # the same in both runs
         ctx.quorum = host.quorum
 
-    RankProcessContext.join_quorum = join_quorum
-    membership.WorkerHeartbeats = NoHeartbeats
-    before(Lighthouse, "ask")(lambda *_: host.on_request())
-    before(TorchftQuorum, "finish_round")(lambda quorum, succeeded: host.on_round_end(quorum))
-    rng.Generator.run_random_kernel = draw_as_on_cpu
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-    sanitize()
+    RealContext.join_quorum = join_quorum
+    before(Lighthouse, "ask", lambda *_: host.on_request()).start()
+    before(TorchftQuorum, "finish_round", lambda quorum, succeeded: host.on_round_end(quorum)).start()
     for index, (loop, strategy, device, lighthouse) in enumerate(jobs):
-        seen.__init__()
         host.name = f"job-{index}"
         host.has_failed = False
         if host.index == 1:
             wait_for(f"{host.name}-running")
         model = {"task": run_task, "loop": run_loop}[loop](host, strategy, device, lighthouse)
         weights = [value.flatten() for value in model.state_dict().values() if value.is_floating_point()]
-        report = {"weights": torch.cat(weights).tolist(), "races": seen.races}
+        report = {"weights": torch.cat(weights).tolist()}
         Path(f"{host.name}-host-{host.index}-rank-{os.environ['RANK']}.json").write_text(json.dumps(report))
-        dist.TCPStore("localhost", 1 + index, int(os.environ["WORLD_SIZE"]))  # waits for all ranks
 
 
 if __name__ == "__main__":
-    if "RANK" in os.environ:
-        run_rank(Host(int(sys.argv[1])), json.loads(sys.argv[3]))
-    else:
-        simulate_script(__file__, sys.argv[1:], CLUSTER, int(sys.argv[2]), seed=0, compute=ConstantCompute(1e-5))
+    launch_with_fake_gpus(lambda: run_rank(Host(int(sys.argv[1])), json.loads(sys.argv[3])), int(sys.argv[2]))

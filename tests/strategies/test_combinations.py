@@ -25,8 +25,10 @@ from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.tuning.conformance.checks import ConformanceSuite
 from tests.conformance.cases import SIMULATED
+from tests.conformance.gpu_runs import nccl_threads, run_on_cpu_and_gpus, run_train
 from tests.conformance.harness import CLUSTER, StepRunner, predicted_traffic, run, sent_per_step
 from tests.docs.pages import PAGES
+from tests.fake_cuda.nccl import unmatched_messages
 from tests.strategies import plain_combinations as plain
 
 WIDTH = 5
@@ -366,25 +368,21 @@ def test_combination_is_refused_or_equals_plain_pytorch_resumes_and_sends_its_co
 @pytest.mark.parametrize(
     "count", [pytest.param(3, marks=pytest.mark.extended), pytest.param(15, marks=pytest.mark.slow)]
 )
-def test_combinations_keep_the_order_of_nccl(count, tmp_path):
-    """The simulated GPUs raise if collectives are launched in different orders. All draws share the ranks' start."""
-    from tests.conformance.test_simulated_gpus import nccl_threads, simulate, unmatched_nccl_calls
-
+def test_combinations_keep_the_order_of_nccl(count):
+    """The fake GPUs raise on a race, or if collectives are launched in different orders."""
     drawn = []
 
     def collect(combination):
         drawn.append(combination)
 
     for_each(combinations(GRADIENT_PRESETS), count, collect)
-    for_each(combinations(LOCAL_PRESETS, longest_period=2), 2 * count, collect)  # the script takes four steps
+    for_each(combinations(LOCAL_PRESETS, longest_period=2), 2 * count, collect)  # each run takes four steps
     texts = sorted({combination.text for combination in drawn if accepted(combination)})
     assert len(texts) > len(drawn) / 2
-    reports = simulate(tmp_path, "train", texts, workers=3)
     for text in texts:
-        ranks = reports[text, "cuda"]
-        assert len(ranks) >= 3 and all(math.isfinite(value) for rank in ranks for value in rank["values"]), text
-        assert not unmatched_nccl_calls(nccl_threads(ranks)), text
-        assert not [race for rank in ranks for race in rank["races"]], text
+        ranks = run_on_cpu_and_gpus(run_train, text, workers=3)
+        assert len(ranks) >= 3 and all(math.isfinite(value) for rank in ranks for value in rank.gpu_values), text
+        assert not unmatched_messages(nccl_threads(ranks)), text
 
 
 def test_published_methods_of_the_docs_are_accepted():

@@ -13,7 +13,6 @@ from functools import partial
 
 import pytest
 import torch
-from tests.user_scripts.fake_cuda.child_process import with_fake_gpus
 
 import geartrain as gt
 from geartrain.common.errors import TaskError, UnknownNameError
@@ -24,6 +23,7 @@ from geartrain.papers.shared.recipe import run_recipe
 from geartrain.tasks import cifar, fashion_mnist, mnist, text
 from geartrain.tasks.downloads import download
 from geartrain.tasks.registry import get_task
+from tests.fake_cuda.processes import with_fake_gpu
 
 
 class Server:
@@ -148,7 +148,7 @@ def test_mnist_and_cifar_are_downloaded_and_decoded(generated_images):
 
 @pytest.mark.extended
 def test_mnist_and_cifar_train_on_a_gpu(generated_images):
-    def work(rank):
+    def work():
         lab = Lab("full", device="cuda")
         job = TrainingJob(task=CIFAR_RESNET, workers=1, batch=2, steps=1, compute="constant:0 s")
         for task in ("mnist", "cifar10", ImageTask(data="mnist"), job.task):
@@ -156,7 +156,7 @@ def test_mnist_and_cifar_train_on_a_gpu(generated_images):
             assert 1 < run.final_loss < 5 and run.quality.metric in (0, 0.5, 1)
         assert torch.cuda.max_memory_allocated() > 4 * 11_000_000  # the weights of ResNet-18
 
-    with_fake_gpus(work)
+    with_fake_gpu(work)
 
 
 class Trained(Exception):
@@ -188,7 +188,7 @@ def test_full_recipe_starts_on_a_gpu(name, generated_images, monkeypatch):
         run_recipe(*arguments)
         raise Trained
 
-    def work(rank):
+    def work():
         lab = TwoStepLab()
         with pytest.raises(Trained):
             experiment.run(lab)
@@ -196,7 +196,7 @@ def test_full_recipe_starts_on_a_gpu(name, generated_images, monkeypatch):
 
     experiment = load_experiment(name)
     monkeypatch.setattr(experiment, "run_recipe", train_and_stop)
-    with_fake_gpus(work)
+    with_fake_gpu(work)
 
 
 def test_package_and_archive_give_the_same_text_and_other_text_is_noted(server, tmp_path, monkeypatch):

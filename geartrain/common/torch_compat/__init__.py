@@ -7,7 +7,7 @@ If one of these APIs changes, `tests/common/torch_compat/test_private_api.py` fa
 * `autograd_dispatch`: autograd internals, dispatch modes, flash attention on meta tensors, DTensor and FSDP state.
 * `autograd_graph`: the nodes and hooks of a backward pass.
 * `backports`: fixes of later releases.
-* `compiler`: hooks into `torch.compile`.
+* `compiler`: code that `torch.compile` must skip.
 * `data_attribute`: writes to tensors that their version counters miss.
 * `modules`: module calls, operator schemas and FSDP units.
 * `introspection`: read-only access to the private state of operators, tensors and modules.
@@ -47,20 +47,14 @@ from geartrain.common.torch_compat.process_group_registry import ProcessGroupArg
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupTable as ProcessGroupTable
 from geartrain.common.torch_compat.process_group_registry import add_group_to_world as add_group_to_world
 from geartrain.common.torch_compat.process_group_registry import clear_thread_group_table as clear_thread_group_table
-from geartrain.common.torch_compat.process_group_registry import fake_nccl_available as fake_nccl_available
 from geartrain.common.torch_compat.process_group_registry import make_gloo_group as make_gloo_group
 from geartrain.common.torch_compat.process_group_registry import make_local_store as make_local_store
 from geartrain.common.torch_compat.process_group_registry import make_nccl_group as make_nccl_group
 from geartrain.common.torch_compat.process_group_registry import make_prefix_store as make_prefix_store
 from geartrain.common.torch_compat.process_group_registry import num_collectives_started as num_collectives_started
-from geartrain.common.torch_compat.process_group_registry import override_rendezvous as override_rendezvous
 from geartrain.common.torch_compat.process_group_registry import per_thread_group_tables as per_thread_group_tables
-from geartrain.common.torch_compat.process_group_registry import (
-    redirect_groups_to_backend as redirect_groups_to_backend,
-)
 from geartrain.common.torch_compat.process_group_registry import register_backend as register_backend
 from geartrain.common.torch_compat.process_group_registry import register_groups_in_thread as register_groups_in_thread
-from geartrain.common.torch_compat.process_group_registry import reset_group_table as reset_group_table
 from geartrain.common.torch_compat.process_group_registry import set_default_group as set_default_group
 from geartrain.common.torch_compat.process_group_registry import set_thread_group_table as set_thread_group_table
 from geartrain.common.torch_compat.process_group_registry import wrap_new_groups as wrap_new_groups

@@ -1,4 +1,4 @@
-"""CUDA's autocast for tensors that are not on a real GPU: those of simulated scripts, and meta tensors.
+"""CUDA's autocast for tensors that are not on a real GPU, such as meta tensors.
 
 PyTorch has autocast kernels only for its built-in devices. These follow CUDA's lists: matmuls run in lower precision,
 range-sensitive operators in fp32, and mixed-dtype operators in the widest dtype.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from types import FunctionType
 from typing import Any
 
@@ -18,7 +18,7 @@ from torch._subclasses.fake_tensor import FakeTensor as FakeTensor
 from torch.autograd.function import BackwardCFunction
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.profiler import ProfilerActivity, profile
-from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
 
@@ -86,25 +86,6 @@ def without_dispatch_modes() -> AbstractContextManager[None]:
     return guard
 
 
-@contextmanager
-def without_dispatch_modes_of_type(mode_class: type) -> Iterator[list[Any]]:
-    """Take the dispatch modes of one class off this thread's stack, and yield the modes that remain active."""
-
-    def replace_stack(modes: list[Any]) -> None:
-        for _ in range(torch._C._len_torch_dispatch_stack()):
-            torch._C._pop_torch_dispatch_stack(None)
-        for mode in modes:
-            torch._C._push_on_torch_dispatch_stack(mode)
-
-    original = [torch._C._get_dispatch_stack_at(index) for index in range(torch._C._len_torch_dispatch_stack())]
-    remaining = [mode for mode in original if not isinstance(mode, mode_class)]
-    replace_stack(remaining)
-    try:
-        yield remaining
-    finally:
-        replace_stack(original)
-
-
 def disable_subclass_torch_function() -> AbstractContextManager[None]:
     """Return a context manager in which tensor subclasses' `__torch_function__` is not called."""
     guard: AbstractContextManager[None] = torch._C.DisableTorchFunctionSubclass()
@@ -138,27 +119,6 @@ def in_backward() -> bool:
 def next_autograd_sequence_nr() -> int:
     """Return the sequence number that this thread's next autograd node will get."""
     return int(torch._C._autograd._get_sequence_nr())
-
-
-def current_autograd_sequence_nr() -> int:
-    """Return the sequence number of the autograd node that this thread is running, or -1 outside backward."""
-    node = torch._C._current_autograd_node()
-    return -1 if node is None else int(node._sequence_nr())
-
-
-def is_accumulating_gradient() -> bool:
-    """Return whether this thread is running the node that stores a leaf's gradient, or one of its hooks."""
-    functions: Any = torch._C._functions
-    return isinstance(torch._C._current_autograd_node(), functions.AccumulateGrad)
-
-
-def tensor_storages(tensor: Tensor) -> list[Any]:
-    """Return the storages behind a tensor, looking inside subclasses such as DTensor. A sparse tensor has none."""
-    if type(tensor) is not Tensor and is_traceable_wrapper_subclass(tensor):
-        inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
-        return [storage for value in inner if isinstance(value, Tensor) for storage in tensor_storages(value)]
-    with disable_subclass_torch_function():
-        return [torch._C.TensorBase.untyped_storage(tensor)] if tensor.layout is torch.strided else []
 
 
 def is_composite_op(name: str) -> bool:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -25,7 +24,6 @@ from torch._ops import OpOverload as OpOverload
 from torch._subclasses.fake_tensor import FakeTensor as FakeTensor
 from torch.distributed import distributed_c10d
 from torch.distributed.distributed_c10d import BackendConfig
-from torch.distributed.rendezvous import _rendezvous_handlers
 
 from geartrain.common.torch_compat.process_groups import PythonProcessGroup, clear_dtensor_caches
 
@@ -98,18 +96,6 @@ class _PerThreadGroupTable:
     @property
     def pg_config_info(self) -> list[dict[str, Any]]:
         return []
-
-
-_inherited_tables: list[Any] = []
-
-
-def reset_group_table() -> None:
-    """Hide the process groups that this forked process has inherited.
-
-    They are never freed. Gloo's destructor would join threads that only the parent has, and so hang or crash.
-    """
-    _inherited_tables.append(c10d._world)
-    c10d._world = c10d._World()
 
 
 @contextmanager
@@ -307,132 +293,6 @@ def wrap_new_groups(wrap: GroupWrapper) -> None:
 
     make_wrapped.unwrapped = make  # type: ignore[attr-defined]
     c10d._new_process_group_helper = make_wrapped
-
-
-@contextmanager
-def redirect_groups_to_backend(backend: str, store: Store, rank: int, world_size: int) -> Iterator[None]:
-    """Make `init_process_group` and `new_group` use `backend`, whichever backend the caller requests.
-
-    Each new group's `set_requested_backend` method is called with the requested backend name, or PyTorch's default.
-
-    Args:
-        backend: A registered backend.
-        store, rank, world_size: The result of every rendezvous (env://, tcp://, file://).
-    """
-    make: Callable[..., tuple[Any, Any]] = c10d._new_process_group_helper
-
-    def make_redirected(
-        size: int,
-        rank: int,
-        ranks: Sequence[int],
-        requested_backend: Any,
-        store: Any,
-        name: str,
-        *rest: Any,
-        **options: Any,
-    ) -> tuple[Any, Any]:
-        if str(requested_backend) in ("fake", "threaded"):  # PyTorch's test backends do not leave the process
-            return make(size, rank, ranks, requested_backend, store, name, *rest, **options)
-        device_id = options.get("device_id")
-        options["device_id"] = None
-        group, prefix_store = make(size, rank, ranks, dist.Backend(backend), store, name, *rest, **options)
-        if isinstance(group, dist.ProcessGroup):
-            config = BackendConfig(dist.Backend(requested_backend))
-            c10d._world.pg_map[group] = (requested_backend, prefix_store)
-            c10d._world.pg_backend_config[group] = str(config)
-            redirected: Any = group
-            redirected.bound_device_id = device_id
-            # defaults to the accelerator's backend, else Gloo
-            if str(requested_backend) == str(dist.Backend.UNDEFINED):
-                (requested_backend,) = config.get_device_backend_map().values()
-            redirected.set_requested_backend(str(requested_backend))
-        return group, prefix_store
-
-    c10d._new_process_group_helper = make_redirected
-    c10d.default_pg_nccl_timeout = timedelta(minutes=10)  # missing in builds without NCCL
-    split_group = c10d.split_group
-    modules = (c10d, dist, dist.device_mesh)
-    for module in modules:
-        vars(module)["split_group"] = _split_with_new_group
-    try:
-        with override_rendezvous(lambda: store, rank, world_size):
-            yield
-    finally:
-        c10d._new_process_group_helper = make
-        for module in modules:
-            vars(module)["split_group"] = split_group
-
-
-def _split_with_new_group(
-    parent_pg: Any = None,
-    split_ranks: Sequence[Sequence[int]] = (),
-    timeout: timedelta | None = None,
-    pg_options: Any = None,
-    group_desc: str | None = None,
-    backend: str | None = None,
-) -> Any:
-    """Implement `dist.split_group` for Python process groups, which have no communicator to split."""
-    world = c10d._get_default_group()
-    if not world.bound_device_id and torch.__version__ < "2.15":
-        raise RuntimeError("No device associated with the default pg, not safe to split any process groups")
-    if not split_ranks or not all(split_ranks):
-        raise ValueError("the split group cannot be empty")
-    parent = parent_pg or world
-    groups = [
-        c10d.new_group(
-            [dist.get_global_rank(parent, rank) for rank in ranks],
-            timeout,
-            backend or dist.get_backend(parent),
-            pg_options,
-            use_local_synchronization=parent is not world,
-            group_desc=group_desc,
-        )
-        for ranks in split_ranks
-    ]
-    return next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
-
-
-@contextmanager
-def override_rendezvous(
-    store: Callable[[], Store], rank: int, world_size: int, check_url: Callable[[str], None] = lambda url: None
-) -> Iterator[None]:
-    """Make every rendezvous (env://, tcp://, file://) in this block return the given store, rank and size.
-
-    `check_url` is called with the URL, whose query holds the rank and world size if the caller passed them.
-    """
-
-    def rendezvous(url: str, *args: Any, **options: Any) -> Iterator[tuple[Store, int, int]]:
-        check_url(url)
-        return iter([(store(), rank, world_size)])
-
-    handlers = dict(_rendezvous_handlers)
-    _rendezvous_handlers.update(dict.fromkeys(handlers, rendezvous))
-    try:
-        yield
-    finally:
-        _rendezvous_handlers.update(handlers)
-
-
-class ProcessGroupNCCL:
-    """Stub for PyTorch builds without NCCL, so that scripts can set NCCL options. They have no effect."""
-
-    class Options:
-        """Holds the NCCL options that scripts set. `config` stands in for the communicator configuration."""
-
-        def __init__(self, is_high_priority_stream: bool = False) -> None:
-            self.is_high_priority_stream = is_high_priority_stream
-            self.config = SimpleNamespace()
-
-
-def fake_nccl_available() -> None:
-    """Make `dist.is_nccl_available()` return True, so that GPU scripts can run without NCCL.
-
-    The caller must redirect the NCCL process groups that they create to another backend.
-    """
-    if not dist.is_nccl_available():
-        c10d._NCCL_AVAILABLE = True
-        for module in (c10d, dist):
-            setattr(module, ProcessGroupNCCL.__name__, ProcessGroupNCCL)
 
 
 def _replace_registered_group(group: dist.ProcessGroup, wrapped: PythonProcessGroup) -> None:

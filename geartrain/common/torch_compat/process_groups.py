@@ -62,17 +62,12 @@ class CollectiveCall:
         items: Buffers for each tensor. A coalesced call has several.
         op: The reduction operator, if any.
         root: Group rank of the root, if any.
-        asynchronous: Whether the caller waits on the work handle later.
-        deliver_outputs: Set if the caller's tensors are in another process. Called with the item index and the results,
-            instead of writing to `outputs`. The `inputs` are then copies and may be overwritten.
     """
 
     kind: str
     items: list[CollectiveBuffers] = field(default_factory=list)
     op: Any = None
     root: int = 0
-    asynchronous: bool = False
-    deliver_outputs: Callable[[int, Sequence[Tensor]], None] | None = None
 
 
 ForwardCollectiveFn = Callable[[dist.ProcessGroup], dist.Work]
@@ -171,24 +166,18 @@ class PythonProcessGroup(dist.ProcessGroup):
     def allreduce(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         tensors = _as_list(tensors)
         opts = _as_collective_options(AllreduceOptions, opts, "reduceOp")
-        call = CollectiveCall(
-            "all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp
-        )
+        call = CollectiveCall("all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp)
         return self.launch(call, lambda group: group.allreduce(tensors, opts))
 
     def allreduce_coalesced(self, tensors: Any, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(AllreduceCoalescedOptions, opts)
-        call = CollectiveCall(
-            "all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp
-        )
+        call = CollectiveCall("all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp)
         return self.launch(call, lambda group: group.allreduce_coalesced(tensors, opts))
 
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         tensors = _as_list(tensors)
         opts = _as_collective_options(BroadcastOptions, opts, "rootRank")
-        call = CollectiveCall(
-            "broadcast", [CollectiveBuffers((t,), (t,)) for t in tensors], root=opts.rootRank, asynchronous=opts.asyncOp
-        )
+        call = CollectiveCall("broadcast", [CollectiveBuffers((t,), (t,)) for t in tensors], root=opts.rootRank)
         return self.launch(call, lambda group: group.broadcast(tensors, opts))
 
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Any = None) -> dist.Work:
@@ -201,7 +190,6 @@ class PythonProcessGroup(dist.ProcessGroup):
             [CollectiveBuffers((t,), (t,)) for t in tensors],
             opts.reduceOp,
             opts.rootRank,
-            asynchronous=opts.asyncOp,
         )
         return self.launch(call, lambda group: group.reduce(tensors, opts))
 
@@ -211,24 +199,24 @@ class PythonProcessGroup(dist.ProcessGroup):
             inputs = [inputs]
         opts = _as_collective_options(AllgatherOptions, opts)
         items = [CollectiveBuffers((src,), dst) for dst, src in zip(outputs, inputs, strict=True)]
-        call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
+        call = CollectiveCall("all_gather", items)
         return self.launch(call, lambda group: group.allgather(outputs, inputs, opts))
 
     def allgather_coalesced(self, output_lists: Any, inputs: Any, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(AllgatherOptions, opts)
         items = [CollectiveBuffers((src,), [dst[k] for dst in output_lists]) for k, src in enumerate(inputs)]
-        call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
+        call = CollectiveCall("all_gather", items)
         return self.launch(call, lambda group: group.allgather_coalesced(output_lists, inputs, opts))
 
     def all_gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(AllgatherOptions, opts)
-        call = CollectiveCall("all_gather", [self._all_gather_buffers(output, input)], asynchronous=opts.asyncOp)
+        call = CollectiveCall("all_gather", [self._all_gather_buffers(output, input)])
         return self.launch(call, lambda group: group._allgather_base(output, input, opts))
 
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(AllgatherOptions, opts)
         items = [self._all_gather_buffers(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
-        call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
+        call = CollectiveCall("all_gather", items)
         return self.launch(call, lambda group: group.allgather_into_tensor_coalesced(outputs, inputs, opts))
 
     def reduce_scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
@@ -237,20 +225,18 @@ class PythonProcessGroup(dist.ProcessGroup):
             input_lists = [input_lists]
         opts = _as_collective_options(ReduceScatterOptions, opts, "reduceOp")
         items = [CollectiveBuffers(src, (dst,)) for dst, src in zip(outputs, input_lists, strict=True)]
-        call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
+        call = CollectiveCall("reduce_scatter", items, opts.reduceOp)
         return self.launch(call, lambda group: group.reduce_scatter(outputs, input_lists, opts))
 
     def reduce_scatter_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(ReduceScatterOptions, opts)
-        call = CollectiveCall(
-            "reduce_scatter", [self._reduce_scatter_buffers(output, input)], opts.reduceOp, asynchronous=opts.asyncOp
-        )
+        call = CollectiveCall("reduce_scatter", [self._reduce_scatter_buffers(output, input)], opts.reduceOp)
         return self.launch(call, lambda group: group._reduce_scatter_base(output, input, opts))
 
     def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(ReduceScatterOptions, opts)
         items = [self._reduce_scatter_buffers(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
-        call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
+        call = CollectiveCall("reduce_scatter", items, opts.reduceOp)
         return self.launch(call, lambda group: group.reduce_scatter_tensor_coalesced(outputs, inputs, opts))
 
     def gather(self, output_lists: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
@@ -259,9 +245,7 @@ class PythonProcessGroup(dist.ProcessGroup):
             inputs = [inputs]
         opts = _as_collective_options(GatherOptions, opts, "rootRank")
         recv_tensors = output_lists[0] if output_lists else ()
-        call = CollectiveCall(
-            "gather", [CollectiveBuffers((inputs[0],), recv_tensors)], root=opts.rootRank, asynchronous=opts.asyncOp
-        )
+        call = CollectiveCall("gather", [CollectiveBuffers((inputs[0],), recv_tensors)], root=opts.rootRank)
         return self.launch(call, lambda group: group.gather(output_lists, inputs, opts))
 
     def scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
@@ -270,14 +254,12 @@ class PythonProcessGroup(dist.ProcessGroup):
             input_lists = [input_lists] if input_lists else []
         opts = _as_collective_options(ScatterOptions, opts, "rootRank")
         send_tensors = input_lists[0] if input_lists else ()
-        call = CollectiveCall(
-            "scatter", [CollectiveBuffers(send_tensors, (outputs[0],))], root=opts.rootRank, asynchronous=opts.asyncOp
-        )
+        call = CollectiveCall("scatter", [CollectiveBuffers(send_tensors, (outputs[0],))], root=opts.rootRank)
         return self.launch(call, lambda group: group.scatter(outputs, input_lists, opts))
 
     def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(AllToAllOptions, opts)
-        call = CollectiveCall("all_to_all", [CollectiveBuffers(inputs, outputs)], asynchronous=opts.asyncOp)
+        call = CollectiveCall("all_to_all", [CollectiveBuffers(inputs, outputs)])
         return self.launch(call, lambda group: group.alltoall(outputs, inputs, opts))
 
     def all_to_all_single(
@@ -286,12 +268,12 @@ class PythonProcessGroup(dist.ProcessGroup):
         opts = _as_collective_options(AllToAllOptions, opts)
         send_tensors = _split_tensor(input, input_sizes, self.group_size)
         recv_tensors = _split_tensor(output, output_sizes, self.group_size)
-        call = CollectiveCall("all_to_all", [CollectiveBuffers(send_tensors, recv_tensors)], asynchronous=opts.asyncOp)
+        call = CollectiveCall("all_to_all", [CollectiveBuffers(send_tensors, recv_tensors)])
         return self.launch(call, lambda group: group.alltoall_base(output, input, output_sizes, input_sizes, opts))
 
     def barrier(self, opts: Any = None) -> dist.Work:
         opts = _as_collective_options(BarrierOptions, opts)
-        return self.launch(CollectiveCall("barrier", asynchronous=opts.asyncOp), lambda group: group.barrier(opts))
+        return self.launch(CollectiveCall("barrier"), lambda group: group.barrier(opts))
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         self.barrier().wait()
@@ -458,8 +440,3 @@ def reduce_op_name(op: Any) -> str:
 
 
 _REDUCE_OP_NAMES: dict[Any, str] = {}
-
-
-def skip_store_barriers() -> None:
-    """Permanently ignore TORCH_DIST_INIT_BARRIER, with which a new group waits until all ranks have checked in."""
-    vars(distributed_c10d)["_is_barrier_after_init"] = lambda: 0

@@ -143,7 +143,10 @@ def check_axis(axis: SweepAxis, cluster: Cluster) -> None:
     quantity = _cluster_field_quantity(cluster, axis.key)
     if axis.key not in CLUSTER_SETTERS and quantity and quantity != axis.quantity:
         raise UnitError(
-            "{} takes a {} with its unit, like {!r}", Option("vary", axis.key), quantity, QUANTITIES[quantity].example
+            "{} takes a {} with its unit, like {!r}",
+            Option("vary", axis.key),
+            QUANTITIES[quantity].name,
+            QUANTITIES[quantity].example,
         )
     for value in (axis.values[0], axis.values[-1]):
         with_cluster_value(cluster, axis.key, value)
@@ -257,7 +260,7 @@ def _common_unit_kind(key: str, text: str, quantities: Sequence[QuantityName | N
     if has_known_unit and any(quantity != expected for quantity in quantities):
         requirement = "plain numbers"
         if expected:
-            requirement = f"a {expected} with its unit, like {QUANTITIES[expected].example!r}"
+            requirement = f"a {QUANTITIES[expected].name} with its unit, like {QUANTITIES[expected].example!r}"
         raise UnitError("{}: {} takes {}", Option("vary", f"{key}={text}"), key, requirement)
     if len(set(quantities)) > 1:
         raise UnitError("{}: the values are of different kinds", Option("vary", f"{key}={text}"))

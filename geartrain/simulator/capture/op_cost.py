@@ -41,7 +41,7 @@ _DTYPE_NAMES = {
     torch.float8_e5m2: "fp8",
     torch.int8: "int8",
     torch.uint8: "int8",
-}  # other integers run at the rate of fp32
+}  # other integers run at the throughput of fp32
 
 _ZERO_COST_NAMESPACES = frozenset(
     {"c10d", "_c10d_functional", "_c10d_functional_autograd", "profiler", "prim", "_dtensor"}

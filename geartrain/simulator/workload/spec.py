@@ -244,7 +244,7 @@ class Workload:
         memory: Memory beyond parameters and optimizer state, traced on meta tensors; None if not traced.
         frozen_parameters: Parameters that are not trained, with the index -1. `memory.buffers` includes them.
         recipe: Precision, attention kernel, sequence length and other settings.
-        unmodeled_ops: Operators without a cost formula. They are charged as one pass over their tensors.
+        unmodeled_ops: Operators without a cost formula. Each takes the time of one pass over its tensors.
         sparse_gradient_modules: Names of the embedding modules with `sparse=True`. They are traced as dense.
         autocast: Whether the step ran under autocast, whose copies of weights are in the layers' kernels and memory.
         spec: What `get_workload` was asked for; None for the trace of a task or a module.

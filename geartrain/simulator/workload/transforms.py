@@ -2,7 +2,7 @@
 
 with_dtype(w, "bf16")                         16-bit parameters, gradients and compute
 with_dtype(w, "bf16_mixed")                   16-bit compute, with fp32 master weights and gradients
-with_dtype(w, "tf32")                         fp32, with matmuls at the tf32 rate
+with_dtype(w, "tf32")                         fp32, with matmuls at tf32 throughput
 with_activation_checkpointing(w, "blocks")    each block saves its input and recomputes its forward pass
 """
 

@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
-from geartrain.common.torch_compat.introspection import holds_no_data
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
@@ -145,7 +144,7 @@ def _checksums(tensors: Sequence[Tensor]) -> list[int]:
         for tensor in tensors:
             if tensor.layout is not torch.strided:
                 tensor = tensor.values() if tensor.layout is not torch.sparse_coo else tensor.coalesce().values()
-            has_data = not tensor.is_meta and not holds_no_data(tensor.untyped_storage())
+            has_data = not tensor.is_meta
             checksums.append(int(tensor_checksum(tensor)[:15], 16) if has_data else 0)
     return checksums
 

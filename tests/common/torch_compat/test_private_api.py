@@ -8,13 +8,11 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from geartrain.user_scripts.ranks.run import simulate_script
 from torch import nn
 from torch._C import _distributed_c10d as core
 from torch.distributed import _functional_collectives as functional
 from torch.distributed import distributed_c10d as c10d
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.rendezvous import _rendezvous_handlers
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.flop_counter import FlopCounterMode
 
@@ -88,16 +86,6 @@ def test_temporary_groups_leave_nothing_in_the_world_table(is_wrapped):
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
         assert table_sizes() != before
     assert table_sizes() == before
-
-
-@pytest.mark.multi
-def test_forked_ranks_do_not_free_the_process_groups_of_their_parent(tmp_path, capsys, monkeypatch):
-    """Gloo's destructor joins its threads, which a forked rank does not have."""
-    monkeypatch.setattr(c10d, "_world", c10d._World())
-    c10d._world.only_reference = torch_compat.make_gloo_group(dist.HashStore(), 0, 1)
-    (tmp_path / "script.py").write_text("print('started')")
-    simulate_script(str(tmp_path / "script.py"), [], CLUSTER, 1)
-    assert capsys.readouterr().out == "started\n"
 
 
 def test_python_group_overrides_all_collective_methods():
@@ -203,14 +191,12 @@ def test_coalesced_ops_share_one_work_handle():
     assert (work.wait(), waited) == (True, ["send 5", "recv 6"])
 
 
-def test_world_and_rendezvous_handlers_are_restored():
-    before = (c10d._world, c10d._new_process_group_helper, dict(_rendezvous_handlers))
+def test_world_is_restored():
+    before = c10d._world
     with per_thread_group_tables():
-        assert c10d._world is not before[0]
+        assert c10d._world is not before
         assert c10d._world.pg_names == {}
-    with torch_compat.redirect_groups_to_backend("gloo", torch_compat.make_local_store(), 0, 1):
-        assert c10d._new_process_group_helper is not before[1]
-    assert before == (c10d._world, c10d._new_process_group_helper, dict(_rendezvous_handlers))
+    assert c10d._world is before
     assert hasattr(core, "_set_thread_isolation_mode")
     assert torch._C._current_graph_task_id() == -1 and torch._C._current_autograd_node() is None
 

@@ -51,9 +51,9 @@ def test_values_are_formatted_as_strategy_options():
     [
         ("links.bandwidth", "has no values"),
         ("rank=2..4", "did you mean 'ranks'"),
-        ("links.bandwidth=1..100", "takes a rate with its unit"),
-        ("links.bandwidth=1ms..2ms", "takes a rate with its unit"),
-        ("links.bandwidth=1Gbit/s..100", "takes a rate with its unit"),
+        ("links.bandwidth=1..100", "takes a bandwidth with its unit"),
+        ("links.bandwidth=1ms..2ms", "takes a bandwidth with its unit"),
+        ("links.bandwidth=1Gbit/s..100", "takes a bandwidth with its unit"),
         ("links.bandwidth=1GBps..2GBps", "unknown unit"),
         ("device.flops=1GFLOP/s..2GFLOP/s", "takes plain numbers"),
         ("links.bandwidth=10Gbit/s..1Gbit/s", "must be increasing"),
@@ -62,7 +62,7 @@ def test_values_are_formatted_as_strategy_options():
         ("ranks=1.5,2", "positive integers"),
         ("strategy.period=1,two", "mixes numbers and words"),
         ("strategy.exchange=native..ring", "must be numbers"),
-        ("links.bandwidth=fast,slow", "takes a rate with its unit"),
+        ("links.bandwidth=fast,slow", "takes a bandwidth with its unit"),
         ("device.flops=fast,slow", "takes numbers"),
     ],
 )
@@ -74,7 +74,7 @@ def test_invalid_axis_raises(text, message):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("topology.link.bandwidth=1,2", "takes a rate with its unit"),
+        ("topology.link.bandwidth=1,2", "takes a bandwidth with its unit"),
         ("topology.link.latency=1Gbit/s,2Gbit/s", "takes a time with its unit"),
         ("topology.link.mtuu=1,2", "has no key"),
         ("intra_node.bandwidth=1Gbit/s..2Gbit/s", "no intra-node links"),

@@ -45,7 +45,7 @@ def test_save_and_report(found, tmp_path):
     ("vary", "more", "error", "message"),
     [
         (5, {}, ConfigurationError, "vary is 5, of type int; give what varies and its values"),
-        ({"links.bandwidth": [1, 2]}, {}, UnitError, "takes a rate with its unit"),
+        ({"links.bandwidth": [1, 2]}, {}, UnitError, "takes a bandwidth with its unit"),
         ({"batch": [8, 16]}, {"batch": 8}, ConfigurationError, "leave out batch and batch_per_worker"),
         (
             {"workers": [2, 4]},

@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 import torch
-from tests.user_scripts.fake_cuda.child_process import with_fake_gpus
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import TensorDataset
@@ -17,6 +16,7 @@ from geartrain.simulator.simulated.accelerator import AcceleratorOpCosts
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.training.core.context import Context
 from geartrain.training.task.rng import fork_rng, including_generator_of, seed_rng
+from tests.fake_cuda.processes import with_fake_gpu
 
 CLUSTER = load_cluster("ethernet-10g")
 STRATEGIES = ["ddp", "diloco:period=2", "fsdp:cpu_offload=true"]
@@ -47,7 +47,7 @@ def compare_on(device: str, **options: Any) -> tuple[Any, list[str]]:
 
 @pytest.mark.extended
 def test_comparison_on_the_gpu_has_the_losses_and_times_of_one_on_the_cpu(tmp_path):
-    def work(rank: Any) -> None:
+    def work() -> None:
         on_cpu, devices = compare_on("cpu", jobs=1)
         assert "cuda" not in devices
         on_gpu, devices = compare_on("cuda", out=tmp_path, checkpoint_every=2, keep_models=True)
@@ -64,7 +64,7 @@ def test_comparison_on_the_gpu_has_the_losses_and_times_of_one_on_the_cpu(tmp_pa
         with pytest.raises(ConfigurationError):
             gt.compare(workload="resnet50", strategies=["ddp"], cluster=CLUSTER, workers=2, device="cuda")
 
-    with_fake_gpus(work)
+    with_fake_gpu(work)
 
 
 def test_each_rank_has_its_own_gpu_generator():
@@ -73,13 +73,13 @@ def test_each_rank_has_its_own_gpu_generator():
         torch.distributed.barrier(ctx.workers)  # the other rank seeds it too
         return torch.rand(3, device=ctx.device).tolist()
 
-    def work(rank: Any) -> None:
+    def work() -> None:
         results = SimulatedEngine(DEFAULT_COMPUTE, device="cuda").run(main, CLUSTER, workers=2).results
         for seed, drawn in enumerate(results):
             torch.cuda.manual_seed(seed)
             assert drawn == torch.rand(3, device="cuda").tolist()
 
-    with_fake_gpus(work)
+    with_fake_gpu(work)
 
 
 @pytest.mark.parametrize("device", ["cuda", "mps", "a100"])

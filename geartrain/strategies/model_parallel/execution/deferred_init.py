@@ -22,7 +22,6 @@ from torch import Tensor, UntypedStorage, nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import tensor_storages_in, tensors_in
 from geartrain.common.torch_compat.autograd_dispatch import without_dispatch_modes
-from geartrain.common.torch_compat.introspection import holds_no_data
 from geartrain.common.torch_compat.modules import has_gradient_hooks, mutated_arguments
 from geartrain.strategies.model_parallel.execution.lazy_storage import (
     MIN_PAGED_BYTES,
@@ -134,16 +133,12 @@ def _single_threaded_pretrained_loading() -> Iterator[None]:
 
 
 def _storage_checksum(storage: UntypedStorage) -> str:
-    if holds_no_data(storage):  # reading it would only fill this machine's memory with zeros
-        return ""
     with without_dispatch_modes():  # it is no part of the initialization that is recorded and timed
         return tensor_checksum(torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage))
 
 
 def _value_checksum(tensor: Tensor) -> str:
     on_host = tensor.cpu()
-    if holds_no_data(on_host.untyped_storage()):
-        return ""
     with without_dispatch_modes():
         return tensor_checksum(on_host)
 

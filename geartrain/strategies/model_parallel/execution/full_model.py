@@ -33,7 +33,6 @@ from torch import Tensor, nn
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.common.torch_compat.introspection import holds_no_data
 from geartrain.common.units import format_size, format_time
 from geartrain.strategies.model_parallel.execution.lazy_storage import (
     MIN_PAGED_BYTES,
@@ -247,7 +246,7 @@ class FullModelGatherer:
 
     def _own_checksum(self, name: str, tensor: Tensor) -> str:
         shard = local_tensor(tensor)
-        if not self._holds_tensor(name) or holds_no_data(shard.untyped_storage()):
+        if not self._holds_tensor(name):
             return ""
         return tensor_checksum(shard)
 
