@@ -115,13 +115,15 @@ def make_task(strategy):
     return SPECIALIZED_TASKS[strategy.name]() if strategy.task_kind else EvenWidthTask(linear=True, rate=0.1)
 
 
-def run_train(strategy, workers, device, steps=STEPS, **options):
+def train(task, strategy, workers, device, **options):
     """Return the losses and the final metrics."""
-    task = make_task(strategy)
-    result = geartrain.train(
-        task, strategy=strategy, workers=workers, steps=steps, batch=BATCH, device=device, out=device, **options
-    )
+    defaults = {"steps": STEPS, "batch": BATCH, "out": device, "checkpoint_every": 0}
+    result = geartrain.train(task, strategy=strategy, workers=workers, device=device, **(defaults | options))
     return [*result.quality.losses.values(), *result.quality.metrics.values()]
+
+
+def run_train(strategy, workers, device, **options):
+    return train(make_task(strategy), strategy, workers, device, **options)
 
 
 def masked_loss(model, batch):
@@ -144,10 +146,7 @@ def run_counted(strategy, workers, device):
         loss=masked_loss,
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.02),
     )
-    result = geartrain.train(
-        task, strategy=strategy, workers=workers, steps=STEPS, batch=BATCH, device=device, out=device
-    )
-    return [*result.quality.losses.values(), *result.quality.metrics.values()]
+    return train(task, strategy, workers, device)
 
 
 def run_evaluated(strategy, workers, device):
@@ -161,14 +160,13 @@ def run_evaluated(strategy, workers, device):
         loss=lambda model, batch: model(batch[0]).square().mean(),
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.02),
     )
-    result = geartrain.train(task, strategy=strategy, workers=workers, steps=1, batch=BATCH, device=device, out=device)
-    return list(result.quality.metrics.values())
+    return train(task, strategy, workers, device, steps=1)
 
 
 def run_resumed(strategy, workers, device):
     """Train half of the steps, and resume from their checkpoint."""
-    run_train(strategy, workers, device, STEPS // 2)
-    return run_train(strategy, workers, device, resume=True)
+    run_train(strategy, workers, device, steps=STEPS // 2, checkpoint_every=None)
+    return run_train(strategy, workers, device, checkpoint_every=None, resume=True)
 
 
 def run_attached(strategy, workers, device):

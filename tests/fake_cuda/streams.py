@@ -17,7 +17,8 @@ from tests.fake_cuda import activity, backend
 HOST = "host"
 """Stands for the host among the stream IDs."""
 
-_POLLS_UNTIL_COMPLETE = 20
+_STREAM_POLLS_UNTIL_COMPLETE = 3
+_EVENT_POLLS_UNTIL_COMPLETE = 20  # more than the engine's timestamps make between two kernels
 
 lock = threading.RLock()
 _stream_ids = itertools.count(1)
@@ -95,7 +96,7 @@ class Stream(torch.Stream):
 
     def __init__(self, *args, **kwargs):
         self._contexts = []
-        self._polled_event = None
+        self._num_polls = 0
 
     def wait_event(self, event):
         event.wait(self)
@@ -109,9 +110,11 @@ class Stream(torch.Stream):
         return event
 
     def query(self):
-        if self._polled_event is None or self._polled_event.clock != _clocks[self.stream_id]:
-            self._polled_event = self.record_event()
-        return self._polled_event.query()
+        """Return whether the host has waited for this stream. Every few polls, the stream catches up."""
+        self._num_polls += 1
+        if self._num_polls % _STREAM_POLLS_UNTIL_COMPLETE == 0:
+            wait_stream(HOST, self.stream_id)
+        return self.record_event().query()
 
     def synchronize(self):
         synchronize_stream(self.stream_id)
@@ -152,7 +155,7 @@ class Event:
             self._polled_after = _num_kernels
             self._num_polls = 0
         self._num_polls += 1
-        if self._num_polls >= _POLLS_UNTIL_COMPLETE:
+        if self._num_polls >= _EVENT_POLLS_UNTIL_COMPLETE:
             _advance(HOST, self.clock)
         return self._is_complete()
 

@@ -92,6 +92,12 @@ def test_task_is_checked_before_training_even_if_it_needs_a_gpu():
     assert launch_with_fake_gpus(work)[0] is TaskError
 
 
+@pytest.mark.extended
+@pytest.mark.preflight
+def test_sharded_training_passes_its_preflight_check():
+    assert launch_with_fake_gpus(lambda: train(steps=2, strategy="fsdp").steps)[0] == 2
+
+
 def run_workers(main, ranks):
     """Return each rank's `main(ctx)`, with the context that the real engine gives a worker."""
     layout = RankLayout(roles=("worker",) * ranks, nodes=(0,) * ranks, devices=tuple(range(ranks)), seed=0)
