@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -311,3 +312,15 @@ def print_pids(ctx: Context) -> None:
     while True:
         dist.all_reduce(torch.ones(1), group=ctx.workers)
         time.sleep(0.01)
+
+
+def waits_for_event(ctx):
+    if ctx.rank == 1:
+        threading.Event().wait()
+    dist.barrier()
+
+
+def waits_for_store(ctx):
+    if ctx.rank == 1:
+        dist.HashStore().get("never")
+    dist.barrier()

@@ -29,6 +29,7 @@ from geartrain.simulator.simulated.comm_matching import PendingCollective, Pendi
 from geartrain.simulator.simulated.discrete_event.scheduler import current_sim_thread
 from geartrain.simulator.simulated.state import SimThreadState, SimulationState
 from geartrain.simulator.simulated.tape import AwaitOperation
+from geartrain.training.core.local_shards import is_dtensor
 from geartrain.training.trace.rank_log import CommOp
 
 BACKEND = "geartrain-simulated"
@@ -133,6 +134,9 @@ class SimulatedGroup(PythonProcessGroup):
         self._membership = (group_state.name, group_state.ranks, group_rank)
 
     def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> SimulatedWork:
+        # Reading a DTensor's memory would crash the process. Checking every input would take quadratic time.
+        if any(is_dtensor(item.inputs[0]) for item in call.items if item.inputs):
+            raise NotImplementedError(f"{call.kind} does not accept a DTensor; pass its to_local()")
         if call.op is not None:
             call.op = reduce_op_name(call.op)
             if call.op not in collective_results.SUPPORTED_REDUCE_OPS:

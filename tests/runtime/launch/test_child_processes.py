@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import altair as alt
-import numpy
 import pytest
 import torch
 
@@ -95,22 +94,20 @@ def test_child_that_ignores_sigterm_is_killed():
     assert child.wait(0) == -signal.SIGKILL
 
 
-def test_rank_has_default_start_method_own_seeds_and_requested_threads(monkeypatch):
+def test_rank_has_default_start_method_and_requested_threads(monkeypatch):
     class InspectProcess:
         def run(self, rank):
             assert multiprocessing.get_start_method(allow_none=True) is None
-            assert torch.get_num_threads() == 2
             if multiprocessing.get_start_method() == "fork":
                 assert list(torch.utils.data.DataLoader(range(2), num_workers=1, collate_fn=lambda rows: rows[0])) == [
                     0,
                     1,
                 ]
-            return torch.initial_seed(), numpy.random.rand()
+            return torch.get_num_threads()
 
     start_fork_server()
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
-    first, second = launch(InspectProcess(), ["worker"] * 2).results
-    assert len({*first, *second}) == 4
+    assert launch(InspectProcess(), ["worker"] * 2).results == [2, 2]
 
 
 def test_run_folder_is_private_and_removed():

@@ -5,7 +5,6 @@ import runpy
 import signal
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -52,16 +51,10 @@ def test_receive_cycle_raises_deadlock_error():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("call", ["Event().wait()", 'get("never")'])
-def test_a_rank_that_hangs_in_a_call_of_its_own_is_blamed(call):
-    def main(ctx):
-        if ctx.rank == 0:
-            dist.barrier()
-        elif call == "Event().wait()":
-            threading.Event().wait()
-        else:
-            dist.HashStore().get("never")
-
+@pytest.mark.parametrize(
+    ("main", "call"), [(programs.waits_for_event, "Event().wait()"), (programs.waits_for_store, 'get("never")')]
+)
+def test_a_rank_that_hangs_in_a_call_of_its_own_is_blamed(main, call):
     with raises_with(RankFailed, match="no progress", rank=1) as caught:
         run(main)
     assert "rank 0 (worker)  waits in barrier" in str(caught.value) and call in str(caught.value)
