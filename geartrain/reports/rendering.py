@@ -31,7 +31,7 @@ _INVALID_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uf
 def render_template(name: str, /, **context: object) -> str:
     """Render a template. Templates are not type-checked, so pass only views and plain values.
 
-    The name "planning/plan" stands for `planning/templates/plan.html.jinja`. A name without a package is in this one.
+    The name "package/page" stands for `package/templates/page.html.jinja`. A name without a package is in this one.
     """
     return template_environment().get_template(f"{name}.html.jinja").render(context)
 
