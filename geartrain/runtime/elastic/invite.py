@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import logging
 import os
 import re
+import socket
 import ssl
 import tempfile
 from contextlib import suppress
@@ -30,6 +32,9 @@ _HINT = "  use the file `invite` that `geartrain serve` wrote, or the whole line
 # A short limit for the first packets keeps TCP's exponential backoff from delaying a reconnect after an outage.
 _CONNECT_SECONDS = 5
 _NEXT_SERVER_SECONDS = 0.5
+
+# The way in which nats-py starts TLS makes asyncio log this harmless warning whenever a server closes a connection.
+logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_received()" not in str(record.msg))
 
 
 class InviteRejectedError(ConfigurationError):
@@ -111,10 +116,17 @@ class Invite:
 class ServerConnection(Client):
     """A NATS connection that can be closed while the network is down."""
 
+    @property
+    def is_clustered(self) -> bool:
+        """Whether the server is part of a cluster."""
+        return bool(self._server_info.get("cluster"))
+
     async def abort(self) -> None:
         """Close at once and discard unsent data. `close` would wait for the server to read it."""
         transport: Any = self._transport
         if transport:
+            with suppress(OSError):  # closing is not enough if a forked data loader has inherited the socket
+                transport._bare_io_writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
             transport._bare_io_writer.transport.abort()
         self._transport = None
         await self.close()
