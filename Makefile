@@ -115,23 +115,22 @@ test-all: test test-extended test-newest
 test-extended: .venv/.all
 	$(call run_tests,--tier extended,loadfile)
 
-# The core, and the parts of the script tools that differ on a CUDA build. The specialized
-# strategies belong to papers and need extras, of which `graphs` does not work on PyTorch 2.16.
-# The shipped traces are tested where they were made.
-test-newest: .venv-newest/.all
-	$(NEWEST_PYTEST) -q --tier quick -n $(JOBS) --dist loadfile \
-	  tests/{calibration,cli,common,conformance,display,distributed,engines,integrations,models,perf,results,run} \
-	  tests/{prediction,strategies,training} \
-	  --ignore tests/conformance/test_specialized_strategies.py --ignore tests/simulator/models/test_shipped_traces.py \
-	  tests/user_scripts/fake_cuda tests/user_scripts/ranks/test_gpu_scripts.py
+# What depends on PyTorch's internals, and so is repeated on its newest and oldest releases.
+TORCH_INTERNALS = tests/{common/torch_compat,fake_cuda} \
+  tests/simulator/{capture,models/tracing,simulated/test_{op_cost_cache,process_group}.py} \
+  tests/strategies/model_parallel/{execution,layer_sharding} \
+  tests/training/{analysis,checkpoint,task,user_loop}
+# The specialized strategies are left out: they need extras, of which `graphs` does not work on PyTorch 2.16.
+ONE_RUN_PER_STRATEGY = tests/conformance/test_conformance.py::test_three_ranks_agree_with_one_process
 
-# The oldest PyTorch runs the quick tests of the packages that use its private parts.
+test-newest: .venv-newest/.all
+	$(NEWEST_PYTEST) -q --tier quick -n $(JOBS) --dist loadfile $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY)
+
 soak: .venv/.all
 	$(call run_tests,--tier slow $(SOAK_OPTIONS),worksteal)
 	@$(MAKE) -s .venv-oldest/.all
 	.venv-oldest/bin/pytest -q --tier quick $(SOAK_OPTIONS) -n $(JOBS) --dist loadfile \
-	  tests/{common/torch_compat,distributed/parallel,engines/simulated,integrations,papers/shared,training,user_scripts} \
-	  || [ $$? -eq 5 ]
+	  $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY) || [ $$? -eq 5 ]
 
 docs: .venv/.dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict

@@ -151,7 +151,9 @@ def test_private_name_detection(text, violations):
 BANNED_IMPORTS = "import time\nimport os\nfrom threading import Thread\nimport random\nfrom os.path import join"
 
 
-@pytest.mark.parametrize("folder", ["distributed", "papers", "strategies", "engines"])
+@pytest.mark.parametrize(
+    "folder", ["comm", "papers", "runtime", "simulator/emulated", "simulator/simulated", "strategies"]
+)
 def test_ruff_bans_system_modules_in_strategy_code(folder):
     command = [sys.executable, "-m", "ruff", "check", "--no-cache", "--select", "TID251", "--output-format", "concise"]
     name = f"geartrain/{folder}/example.py"

@@ -36,10 +36,10 @@ from geartrain.reports.verdict import (
     MissedTarget,
     Outcome,
     OutOfMemory,
+    RankingScore,
     Scaling,
     ScalingKind,
     Scope,
-    Score,
     Stop,
     StopCause,
     Verdict,
@@ -48,7 +48,7 @@ from geartrain.training.results.run_result import ONE_WORKER, RunResult
 
 
 @dataclass(frozen=True)
-class _Decision:
+class _RankingDecision:
     """A ranking and what follows from it. `Verdict` and `Scope` describe the fields."""
 
     outcome: Outcome
@@ -57,7 +57,7 @@ class _Decision:
     tied: tuple[str, ...] = ()
     lead: Lead | None = None
     missed_target: MissedTarget | None = None
-    faster_with_fewer_workers: Score | None = None
+    faster_with_fewer_workers: RankingScore | None = None
     untimed: tuple[str, ...] = ()
     cut_short: Sequence[Entry] = ()
 
@@ -88,7 +88,7 @@ def _rank_group(group: RunGroup) -> Verdict:
 
     setup = group.runs[0].setup
     if not finished:
-        decision = _Decision("not checked", Doubt(DoubtKind.NO_RUN_FINISHED))
+        decision = _RankingDecision("not checked", Doubt(DoubtKind.NO_RUN_FINISHED))
     elif reached:
         unfinished_searches = []
         for entry, search in zip(entries, searches, strict=True):
@@ -167,9 +167,9 @@ def _rank_group(group: RunGroup) -> Verdict:
     )
 
 
-def _score(entry: Entry) -> Score:
+def _score(entry: Entry) -> RankingScore:
     run = entry.mean_run()
-    return Score(
+    return RankingScore(
         strategy=entry.strategy,
         workers=entry.workers,
         step_time=run.timing.step_time or 0.0,
@@ -318,8 +318,8 @@ def _leads_beyond_spread(times: Sequence[float], other_times: Sequence[float]) -
 
 
 def _with_missed_target(
-    decision: _Decision, entries: Sequence[Entry], searches: Sequence[Sequence[Entry]]
-) -> _Decision:
+    decision: _RankingDecision, entries: Sequence[Entry], searches: Sequence[Sequence[Entry]]
+) -> _RankingDecision:
     """Return the decision if none of the finished `entries`, the best of their `searches`, reaches the target."""
     all_entries = [entry for search in searches for entry in search]
     seconds = time_of_slowest([run for entry in all_entries for run in entry.runs])
@@ -360,7 +360,7 @@ def _rank_by_time_to_target(
     reached: Sequence[Entry],
     unfinished_searches: Collection[str],
     contenders: Sequence[Entry],
-) -> _Decision:
+) -> _RankingDecision:
     """Rank `candidates`, which have the same number of workers, except for `single`.
 
     Args:
@@ -379,43 +379,43 @@ def _rank_by_time_to_target(
     cut_short = cut_short_before(others, time_to_lose(best, beyond_spread=False))
     if cut_short:
         first_cut = min(cut_short, key=lambda entry: entry.least_time_to_target)
-        decision = _Decision("not checked", Doubt(DoubtKind.STOPPED_RUN_MAY_WIN, stop=_earliest_stop(first_cut)))
+        decision = _RankingDecision("not checked", Doubt(DoubtKind.STOPPED_RUN_MAY_WIN, stop=_earliest_stop(first_cut)))
     faster = None if overall[0] is best else _score(overall[0])
     return replace(decision, ranking=ranking, cut_short=cut_short, faster_with_fewer_workers=faster)
 
 
-def _judge_lead(best: Entry, others: Sequence[Entry], unfinished_searches: Collection[str]) -> _Decision:
+def _judge_lead(best: Entry, others: Sequence[Entry], unfinished_searches: Collection[str]) -> _RankingDecision:
     """Decide whether `best`, which is first by its mean time to target, beats all `others`."""
     for entry in (best, *others):
         # The clock continues from a checkpoint of other workers, but their log does not.
         if any(run.resumed_from and 1 not in run.timing.loss_times for run in entry.runs):
-            return _Decision("not checked", Doubt(DoubtKind.RESUMED, entry.strategy, entry.workers))
+            return _RankingDecision("not checked", Doubt(DoubtKind.RESUMED, entry.strategy, entry.workers))
     if not others:
-        return _Decision("not checked")
+        return _RankingDecision("not checked")
     if best.runs[0].memory.shortage:
-        return _Decision("no winner", Doubt(DoubtKind.OUT_OF_MEMORY))
+        return _RankingDecision("no winner", Doubt(DoubtKind.OUT_OF_MEMORY))
     if not all(run.covers_period for run in best.runs):
-        return _Decision("not checked", Doubt(DoubtKind.TARGET_IN_FIRST_PERIOD))
+        return _RankingDecision("not checked", Doubt(DoubtKind.TARGET_IN_FIRST_PERIOD))
 
     for other in sorted(others, key=lambda entry: entry.least_time_to_target):
         if _leads(best, other):
             continue
         if not other.statistics("time_to_target"):
-            return _Decision("not checked", _doubt_about_stopped_baseline(best, other))
+            return _RankingDecision("not checked", _doubt_about_stopped_baseline(best, other))
         if not _differ_only_in_speed(best, other):
             for entry in (best, other):
                 if entry.meets_target_at_once:
-                    return _Decision("not checked", Doubt(DoubtKind.TARGET_AT_FIRST_EVALUATION, entry.strategy))
-        return _Decision("no winner", tied=(other.strategy,))
+                    return _RankingDecision("not checked", Doubt(DoubtKind.TARGET_AT_FIRST_EVALUATION, entry.strategy))
+        return _RankingDecision("no winner", tied=(other.strategy,))
     for other in others:
         if _differ_only_in_speed(best, other):
             continue
         doubt = _doubt_about_lead(best, other, unfinished_searches)
         if doubt is not None:
-            return _Decision("not checked", doubt)
+            return _RankingDecision("not checked", doubt)
     if _has_timing_noise(best) and any(len(entry.runs) == 1 for entry in (best, *others)):
-        return _Decision("not checked", Doubt(DoubtKind.TIMED_ONCE))
-    return _Decision("winner")
+        return _RankingDecision("not checked", Doubt(DoubtKind.TIMED_ONCE))
+    return _RankingDecision("winner")
 
 
 def _doubt_about_lead(best: Entry, other: Entry, unfinished_searches: Collection[str]) -> Doubt | None:
@@ -555,13 +555,13 @@ def _doubt_about_step_time(best: Entry, others: Sequence[Entry]) -> Doubt | None
     return None
 
 
-def _rank_by_step_time(candidates: Sequence[Entry], finished: Sequence[Entry]) -> _Decision:
+def _rank_by_step_time(candidates: Sequence[Entry], finished: Sequence[Entry]) -> _RankingDecision:
     """Rank `candidates`. `finished` also has the entries with fewer workers."""
     # A run that ends before its strategy first synchronizes would look fastest, since it has sent nothing.
     timed = [entry for entry in candidates if entry.mean_run().covers_period]
     untimed = tuple(entry.strategy for entry in candidates if entry not in timed)
     if not timed:
-        return _Decision("not checked", Doubt(DoubtKind.NO_RUN_TIMED), untimed=untimed)
+        return _RankingDecision("not checked", Doubt(DoubtKind.NO_RUN_TIMED), untimed=untimed)
     ranking = sorted(timed, key=lambda entry: _time_per_sample(entry.mean_run()))
     fastest, *others = (entry.mean_run() for entry in ranking)
     tied = tuple(run.setup.strategy for run in others if _has_equal_steps(fastest, run))
@@ -583,10 +583,10 @@ def _rank_by_step_time(candidates: Sequence[Entry], finished: Sequence[Entry]) -
     else:
         outcome = "winner"
     faster = _faster_with_fewer_workers(ranking[0], finished)
-    return _Decision(outcome, doubt, ranking, tied, lead, faster_with_fewer_workers=faster, untimed=untimed)
+    return _RankingDecision(outcome, doubt, ranking, tied, lead, faster_with_fewer_workers=faster, untimed=untimed)
 
 
-def _faster_with_fewer_workers(best: Entry, entries: Sequence[Entry]) -> Score | None:
+def _faster_with_fewer_workers(best: Entry, entries: Sequence[Entry]) -> RankingScore | None:
     """Return the fastest of `entries` if it has a clearly higher throughput than the `best` of the ranked ones."""
     usable = []
     for entry in entries:

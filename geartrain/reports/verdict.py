@@ -44,7 +44,7 @@ class Scope:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Score:
+class RankingScore:
     """The times of one strategy, in seconds and averaged over the seeds.
 
     Attributes:
@@ -272,13 +272,13 @@ class Verdict:
     outcome: Outcome
     winner: str | None
     scope: Scope
-    leader: Score | None
+    leader: RankingScore | None
     tied: tuple[str, ...]
     doubt: Doubt | None
     lead: Lead | None
     missed_target: MissedTarget | None
     needs_target: bool
-    faster_with_fewer_workers: Score | None
+    faster_with_fewer_workers: RankingScore | None
     speedup: float | None
     scaling: Scaling | None
     warnings: tuple[Caveat, ...]

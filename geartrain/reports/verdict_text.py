@@ -17,10 +17,10 @@ from geartrain.reports.verdict import (
     Lead,
     LeadCause,
     MissedTarget,
+    RankingScore,
     Scaling,
     ScalingKind,
     Scope,
-    Score,
     Stop,
     StopCause,
     Verdict,
@@ -135,7 +135,7 @@ def _describe_ranking(verdict: Verdict) -> str:
     return f"{leader.strategy} takes {per_step}"
 
 
-def _describe_time_to_target(score: Score) -> str:
+def _describe_time_to_target(score: RankingScore) -> str:
     assert score.time_to_target is not None, "only strategies that reach the target are ranked by it"
     preposition = "within" if score.is_upper_bound else "in"
     return f"{preposition} {score.time_to_target.format(format_time)}"

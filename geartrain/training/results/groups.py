@@ -159,7 +159,7 @@ class Timing(FieldGroup):
         return self.step_time / self.analytical_step_time - 1
 
 
-class Traffic(FieldGroup):
+class NetworkTraffic(FieldGroup):
     """What the ranks sent, in bytes.
 
     Attributes:

@@ -18,7 +18,7 @@ from geartrain.common.output_files import write_files_into_folder
 from geartrain.common.result import Paragraph, load_renderer
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
-from geartrain.training.results.groups import FieldGroup, Memory, Nodes, Quality, Timing, Traffic
+from geartrain.training.results.groups import FieldGroup, Memory, NetworkTraffic, Nodes, Quality, Timing
 from geartrain.training.results.schemas import (
     Count,
     NonNegative,
@@ -182,7 +182,7 @@ class RunResult(FieldGroup):
     setup: RunSetup
     quality: Quality = Field(default_factory=Quality)
     timing: Timing = Field(default_factory=Timing)
-    traffic: Traffic = Field(default_factory=Traffic)
+    traffic: NetworkTraffic = Field(default_factory=NetworkTraffic)
     memory: Memory = Field(default_factory=Memory)
     nodes: Nodes = Field(default_factory=Nodes)
 

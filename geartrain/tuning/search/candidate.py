@@ -39,7 +39,7 @@ class Candidate:
 
 
 @dataclass(frozen=True)
-class Quality:
+class QualityMetric:
     """The metric that ranks candidates before they have reached the target.
 
     Attributes:
@@ -54,17 +54,17 @@ class Quality:
     is_loss: bool
 
     @staticmethod
-    def of(task: Task, options: RunOptions) -> Quality:
+    def of(task: Task, options: RunOptions) -> QualityMetric:
         """Return the task's main metric, or its loss if it has none or only the loss has a target."""
         model = task.build_model(options.seed)
         metrics = evaluate_metrics(task, model)
         uses_loss = not metrics or (options.target_loss is not None and options.target_metric is None)
         if uses_loss:
             metrics = with_loss(task, model, metrics)
-            return Quality(loss_name(metrics), -1, metrics[loss_name(metrics)], is_loss=True)
+            return QualityMetric(loss_name(metrics), -1, metrics[loss_name(metrics)], is_loss=True)
         name = next(iter(metrics))
         sign = -1 if is_lower_better(name, task.lower_is_better) else 1
-        return Quality(name, sign, metrics[name], is_loss=False)
+        return QualityMetric(name, sign, metrics[name], is_loss=False)
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class Curve:
     diverged: bool = False
 
     @staticmethod
-    def of(result: RunResult, quality: Quality, *, is_timed: bool) -> Curve:
+    def of(result: RunResult, quality: QualityMetric, *, is_timed: bool) -> Curve:
         """Reduce the result of a run, which includes the steps before it was resumed."""
         evaluations = []
         for steps, metrics in sorted(result.quality.evaluations.items()):
@@ -136,7 +136,7 @@ class Curve:
         """Whether it could not run. Diverging is an outcome of its training instead."""
         return self.error is not None and not self.diverged
 
-    def best_value(self, quality: Quality, deadline: float = math.inf) -> float:
+    def best_value(self, quality: QualityMetric, deadline: float = math.inf) -> float:
         """Return the best quality that it had by `deadline` seconds, interpolated between evaluations."""
         previous = Evaluation(0, 0.0, quality.untrained)
         values = []

@@ -30,7 +30,7 @@ from geartrain.training.task_host import check_can_join_quorum
 from geartrain.training.trace.run_files import pretty_json
 from geartrain.training.trainer import Trainer
 from geartrain.tuning.compare.comparison import Comparison
-from geartrain.tuning.search.candidate import Candidate, Curve, Quality
+from geartrain.tuning.search.candidate import Candidate, Curve, QualityMetric
 from geartrain.tuning.search.finalists import Finalists
 from geartrain.tuning.search.folder import FIGURE_FILE, TRAINED_DIR, WINNER_FILE
 
@@ -57,7 +57,7 @@ class SearchResult(Result):
     comparison: Comparison
     finalists: Finalists
     curves: Mapping[Candidate, Curve]
-    quality: Quality
+    quality: QualityMetric
     target_is_chosen: bool
     can_predict: bool
     task_name: str | None

@@ -50,7 +50,7 @@ from geartrain.tuning.compare.measure import describe_compared_run
 from geartrain.tuning.compare.output_folder import OP_TIMINGS_FILE, comparable_values
 from geartrain.tuning.compare.runner import run_grid
 from geartrain.tuning.search.budget import DEFAULT_BUDGET, Budget
-from geartrain.tuning.search.candidate import Candidate, Quality
+from geartrain.tuning.search.candidate import Candidate, QualityMetric
 from geartrain.tuning.search.exact import MAX_BATCH_DOUBLINGS, ExactTraining
 from geartrain.tuning.search.finalists import Finalists, find_finalists
 from geartrain.tuning.search.folder import CONFIRMATION_DIR, SavedSearch, SearchFolder, open_search_folder
@@ -291,19 +291,19 @@ def _task_of(grid: Grid) -> Task:
 
 def _prepare(
     run: Run, options: RunOptions, jobs: int | None, *, follow_schedule: bool, runs_here: bool
-) -> tuple[Grid, Quality]:
+) -> tuple[Grid, QualityMetric]:
     """Try out the task as a comparison would, and find the metric that ranks the candidates."""
     assert run.task is not None, "a search trains a task"
     validate_task(run.task, run.batch, options.seed)
     with report_user_errors():
-        quality = Quality.of(run.task, options)
+        quality = QualityMetric.of(run.task, options)
     if not options.has_target:
         options = _with_target(options, quality, quality.sign * _UNREACHABLE)
     grid = build_grid([run], options, [options.seed], (), jobs, follow_schedule=follow_schedule, runs_here=runs_here)
     return grid, quality
 
 
-def _with_target(options: RunOptions, quality: Quality, value: float) -> RunOptions:
+def _with_target(options: RunOptions, quality: QualityMetric, value: float) -> RunOptions:
     if quality.is_loss:
         return replace(options, target_loss=value)
     return replace(options, target_metric=value)

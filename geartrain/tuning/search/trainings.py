@@ -22,7 +22,7 @@ from geartrain.tuning.compare.grid import Grid, Job
 from geartrain.tuning.compare.measure import describe_compared_run
 from geartrain.tuning.compare.runner import execute_jobs
 from geartrain.tuning.search.budget import Budget
-from geartrain.tuning.search.candidate import Candidate, Curve, Quality
+from geartrain.tuning.search.candidate import Candidate, Curve, QualityMetric
 from geartrain.tuning.search.folder import RACE_DIR, SearchFolder, Stretch
 
 _EVALUATIONS_PER_TRAINING = 8
@@ -72,7 +72,7 @@ class Trainings:
     def __init__(
         self,
         grid: Grid,
-        quality: Quality,
+        quality: QualityMetric,
         budget: Budget,
         folder: SearchFolder,
         progress: ProgressReporter,

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from geartrain.common.errors import ConfigurationError
 from geartrain.strategies import parse
 from geartrain.tuning.search.budget import Budget
-from geartrain.tuning.search.candidate import Candidate, Curve, Evaluation, Quality
+from geartrain.tuning.search.candidate import Candidate, Curve, Evaluation, QualityMetric
 from geartrain.tuning.search.exact import other_learning_rates
 from geartrain.tuning.search.race import best_of, climb, race
 
@@ -20,7 +20,7 @@ DDP = parse("ddp")
 class MadeUpTrainings:
     """A candidate's quality rises in a straight line, and meets the target of 1 after `steps_needed(candidate)`."""
 
-    quality = Quality("accuracy", 1, 0.0, is_loss=False)
+    quality = QualityMetric("accuracy", 1, 0.0, is_loss=False)
     max_steps = 10_000
 
     def __init__(self, steps_needed, step_time=lambda candidate: 1.0):

@@ -14,7 +14,7 @@ from geartrain.cli.main import main
 from geartrain.cli.search import DEFAULT_FOLDER
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.strategies import parse
-from geartrain.tuning.search.candidate import Candidate, Curve, Quality
+from geartrain.tuning.search.candidate import Candidate, Curve, QualityMetric
 from geartrain.tuning.search.folder import SearchFolder
 from geartrain.tuning.search.space import StepPredictor, list_families
 from geartrain.tuning.search.trainings import Trainings
@@ -134,7 +134,7 @@ def test_measured_compute_does_not_correct_a_straggler_away(tmp_path):
 
     run = gt.Run(**job)
     predict = StepPredictor(run.to_spec())
-    curve = Curve.of(result, Quality(name="loss", sign=-1, untrained=1.0, is_loss=True), is_timed=True)
+    curve = Curve.of(result, QualityMetric(name="loss", sign=-1, untrained=1.0, is_loss=True), is_timed=True)
     predict.calibrate(Candidate(strategy=run.strategy, workers=2, batch=64), curve.compute)
     assert predict(run.strategy, 2, 64) == pytest.approx(result.timing.step_time, rel=0.1)
 
