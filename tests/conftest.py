@@ -95,3 +95,12 @@ def object_store(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.M
 
     with serve_bucket(tmp_path_factory.mktemp("object-store"), monkeypatch) as url:
         yield url
+
+
+@pytest.fixture
+def job_server(tmp_path_factory: pytest.TempPathFactory):
+    """A running `JobServer` on loopback, with an empty job."""
+    from tests.job_server import start_server
+
+    with start_server(tmp_path_factory.mktemp("job-server")) as server:
+        yield server

@@ -43,10 +43,11 @@ _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
 _LOCK_UNSUPPORTED_ERRNOS = {errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
 
 
-def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
+def write_files_atomically(contents: Mapping[Path, bytes], *, private: bool = False) -> None:
     """Write all files under temporary names, then rename them in order. No temporary file is left on error.
 
-    Files are synced before renaming, so a power failure leaves either the old or the new version.
+    Files are synced before renaming, so a power failure leaves either the old or the new version. With
+    `private`, only this user can read the local ones.
     """
     temporary: dict[Path, Path] = {}
     try:
@@ -62,7 +63,8 @@ def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
                     file.write(content)
                     file.flush()
                     os.fsync(file.fileno())
-                set_default_permissions(Path(name))
+                if not private:
+                    set_default_permissions(Path(name))
         for target, temp_path in temporary.items():
             with wrap_write_errors(target):
                 record_file(target)  # first, so that a killed process leaves no file unrecorded
@@ -71,6 +73,11 @@ def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
         for leftover in temporary.values():
             with contextlib.suppress(OSError):
                 leftover.unlink(missing_ok=True)
+
+
+def write_private_file(path: Path, text: str) -> None:
+    """Atomically write a local file that only this user can read."""
+    write_files_atomically({path: text.encode()}, private=True)
 
 
 def write_files_into_folder(folder: Path, contents: Mapping[str, bytes]) -> Path:

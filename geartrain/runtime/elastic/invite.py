@@ -10,7 +10,6 @@ import os
 import re
 import socket
 import ssl
-import tempfile
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -21,11 +20,12 @@ from nats.aio.client import Client
 from pydantic import TypeAdapter
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.output_files import write_private_file
 
 INVITE_PREFIX = "geartrain1:"
 
 _MAX_INVITE_BYTES = 2**16
-_ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
+_ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
 _JOB_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _HINT = "  use the file `invite` that `geartrain serve` wrote, or the whole line in it"
 
@@ -53,6 +53,7 @@ class Invite:
         user: The user name, if the server authenticates by user and password.
         password: That user's password.
         server_name: The name in the servers' certificates, if it differs from their addresses.
+        min_nodes: Training waits while the job has fewer nodes.
 
     Raises:
         ConfigurationError: If an address or the namespace is invalid, or `ca` is empty.
@@ -65,14 +66,15 @@ class Invite:
     user: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)
     server_name: str | None = field(default=None, repr=False)
+    min_nodes: int = 1
 
     def __post_init__(self) -> None:
         if not self.servers:
             raise ConfigurationError("an invite needs the address of at least one server")
         for address in self.servers:
-            match = _ADDRESS.fullmatch(address)
-            if match is None or not 0 < int(match["port"]) < 2**16:
-                raise ConfigurationError(f"invalid server address {address!r}; expected HOST:PORT")
+            _, port = split_address(address)
+            if port == 0:
+                raise ConfigurationError(f"invalid server address {address!r}; expected a port from 1 to 65535")
         if not _JOB_NAME.fullmatch(self.job):
             raise ConfigurationError(f"invalid job name {self.job!r}; expected 1 to 64 letters, digits, - or _")
         if not self.ca:
@@ -108,9 +110,16 @@ class Invite:
 
     def write(self, path: str | os.PathLike[str]) -> None:
         """Atomically write the invite to a file that only this user can read."""
-        with tempfile.NamedTemporaryFile("w", encoding="utf-8", dir=Path(path).parent, delete=False) as file:
-            file.write(self.encode() + "\n")
-        os.replace(file.name, path)
+        write_private_file(Path(path), self.encode() + "\n")
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Return the parts of `HOST:PORT`. An IPv6 address keeps its brackets. Raises `ConfigurationError`."""
+    match = _ADDRESS.fullmatch(address)
+    if match is None or int(match["port"]) >= 2**16:
+        shown = re.sub(r".*@", "...@", address)  # a NATS URL can contain a password
+        raise ConfigurationError(f"invalid server address {shown!r}; expected HOST:PORT, such as vm.example.org:4222")
+    return match["host"], int(match["port"])
 
 
 class ServerConnection(Client):

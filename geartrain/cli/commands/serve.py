@@ -1,0 +1,73 @@
+"""The `geartrain serve` command."""
+
+from __future__ import annotations
+
+import shlex
+import signal
+from types import FrameType
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+import geartrain
+from geartrain.cli.command import CommandSpec
+
+if TYPE_CHECKING:
+    from geartrain.runtime.elastic.server import JobServer
+
+HELP_EPILOG = (
+    "Examples:\n\n"
+    "geartrain serve --address vm.example.org:4222 --out job\n\n"
+    "geartrain serve --address 192.168.1.20:4222 --out job --min-nodes 2"
+)
+
+
+def serve(
+    address: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="Where the nodes reach this machine.", show_default=False)
+    ],
+    out: Annotated[
+        str, typer.Option(metavar="DIR", help="A folder for the invite and the job's record.", show_default=False)
+    ],
+    min_nodes: Annotated[int, typer.Option(metavar="N", help="Training waits while there are fewer nodes.")] = 1,
+) -> None:
+    """Run the server of an elastic job, and write DIR/invite, the secret with which nodes join.
+
+    It needs the program nats-server and one open TCP port, but no GPU. It runs until Ctrl-C or SIGTERM, and the same
+    command resumes the job.
+    """
+    previous_handler = signal.signal(signal.SIGTERM, _exit_normally)
+    try:
+        with geartrain.serve(address, out, min_nodes=min_nodes) as server:
+            typer.echo(_describe(server))
+            server.wait()
+    finally:
+        signal.signal(signal.SIGTERM, previous_handler)
+
+
+def _exit_normally(signum: int, frame: FrameType | None) -> None:
+    raise typer.Exit
+
+
+def _describe(server: JobServer) -> str:
+    (address,) = server.invite.servers
+    invite = shlex.quote(str(server.invite_path))
+    headline = f"Serving {'the same' if server.is_resumed else 'a new'} job at {address}"
+    if server.listen_address != address:
+        headline += f" (listening on {server.listen_address})"
+    if not server.is_resumed:
+        advice = f"Copy {invite} to each node. Keep it secret: it gives access to the model."
+    elif server.has_new_invite:
+        advice = f"The invite has changed. Copy {invite} to each node again."
+    else:
+        advice = "The invite is unchanged, and running nodes reconnect by themselves."
+    return f"{headline}\n\n{advice}\n\n  geartrain train ... --join {invite}\n  geartrain status {invite}"
+
+
+COMMAND = CommandSpec(
+    serve,
+    heading="Train and compare",
+    summary="Run the server of a job that nodes can join and leave.",
+    position=15,
+    epilog=HELP_EPILOG,
+)
