@@ -104,7 +104,7 @@ class Client(Transport):
         connection = self._record_connection.current
         if connection is not None and connection.max_payload < MAX_FRAME_BYTES:
             raise ConfigurationError(
-                f"the NATS server's max_payload is {connection.max_payload} bytes; expected at least {MAX_FRAME_BYTES}\n"
+                f"the NATS server's max_payload is {connection.max_payload} bytes; it needs {MAX_FRAME_BYTES}\n"
                 "  set it to its default of 1 MB"
             )
         for thread in self._threads:
