@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import secrets
-import shutil
 import socket
 import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-import trustme
-
+from geartrain.runtime.elastic.credentials import SERVER_NAME, create_credentials
 from geartrain.runtime.elastic.invite import Invite
-
-NATS_SERVER = shutil.which("nats-server", path=os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"]))
+from geartrain.runtime.elastic.server import find_nats_server
 
 
 class NatsCluster:
@@ -34,10 +29,10 @@ class NatsCluster:
         ports = _free_ports(2 * count)
         servers = tuple(f"{address}:{port}" for port in ports[:count])
         routes = [f"127.0.0.1:{port}" for port in ports[count:]]
-        authority = trustme.CA()
+        credentials = create_credentials()
         certificate = folder / "server.pem"
-        authority.issue_cert(address).private_key_and_cert_chain_pem.write_to_path(certificate)
-        self.invite = Invite(servers, "job", authority.cert_pem.bytes().decode(), token=secrets.token_hex(16))
+        certificate.write_text(credentials.private_key + credentials.certificate)
+        self.invite = Invite(servers, "job", credentials.certificate, credentials.token, server_name=SERVER_NAME)
         for index in range(count):
             lines = [
                 f"server_name: server{index}",
@@ -67,7 +62,7 @@ class NatsCluster:
     def start(self, index: int) -> None:
         """Start a server that is not running."""
         stem = self._folder / f"server{index}"
-        command = [*self._prefix, NATS_SERVER, "--config", f"{stem}.conf", "--log", f"{stem}.log"]
+        command = [*self._prefix, find_nats_server(), "--config", f"{stem}.conf", "--log", f"{stem}.log"]
         self.processes[index] = subprocess.Popen(command)
 
     def kill(self, index: int) -> None:

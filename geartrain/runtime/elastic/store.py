@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from nats.aio.msg import Msg
-from nats.js.api import RePublish
+from nats.js.api import Header, RePublish
 from nats.js.errors import BucketNotFoundError, KeyNotFoundError
 from nats.js.kv import KeyValue
 
@@ -48,6 +48,7 @@ class RecordStore:
         self.entry: Entry | None = None
         self.error: str | None = None
         self._bucket_name = f"geartrain-{invite.job}"
+        self._key_subject = f"$KV.{self._bucket_name}.{_KEY}"
         self._on_change = on_change
         self._connection: ServerConnection | None = None
         self._bucket: KeyValue | None = None
@@ -70,14 +71,20 @@ class RecordStore:
 
     async def compare_and_set(self, value: bytes, expected: Entry) -> bool:
         """Replace `expected` with `value`. Return False after a conflict, or if the outcome is unknown."""
-        if self._bucket is None or self.entry != expected:
+        if self._connection is None or self.entry != expected:
             return False
+        headers = {Header.EXPECTED_LAST_SUBJECT_SEQUENCE.value: str(expected.revision)}
+        if self._connection.is_clustered and expected.revision > 0:
+            # A cluster of nats-server 2.9.10 lets all concurrent calls of `KeyValue.update` succeed. The condition on
+            # the whole stream is atomic, and means the same because the bucket has only one key.
+            headers[Header.EXPECTED_LAST_SEQUENCE.value] = str(expected.revision)
+        jetstream = self._connection.jetstream(timeout=REQUEST_SECONDS)
         try:
-            revision = await self._bucket.update(_KEY, value, last=expected.revision)
+            reply = await jetstream.publish(self._key_subject, value, headers=headers)
         except (*NETWORK_ERRORS, ValueError):
             self._must_read.set()
             return False
-        self._note_write(Entry(value, revision))
+        self._note_write(Entry(value, reply.seq))
         return True
 
     async def run(self) -> None:
@@ -154,5 +161,5 @@ class RecordStore:
             bucket=self._bucket_name,
             replicas=_CLUSTER_REPLICAS if connection.is_clustered else 1,
             direct=False,  # only the leader may answer reads, since a replica can lag
-            republish=RePublish(src=f"$KV.{self._bucket_name}.{_KEY}", dest=self.subject),
+            republish=RePublish(src=self._key_subject, dest=self.subject),
         )

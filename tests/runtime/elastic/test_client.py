@@ -18,19 +18,21 @@ import psutil
 import pytest
 
 from benchmarks.common import wan as wan_module
-from benchmarks.common.nats_cluster import NATS_SERVER, NatsCluster
+from benchmarks.common.nats_cluster import NatsCluster
 from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
 from geartrain.runtime.elastic.client import MAX_MESSAGE_BYTES, Client
 from geartrain.runtime.elastic.connection import job_subject
 from geartrain.runtime.elastic.invite import InviteRejectedError, connect
+from tests.job_server import require_nats_server
 
-pytestmark = [pytest.mark.extended, pytest.mark.skipif(NATS_SERVER is None, reason="needs nats-server")]
+pytestmark = pytest.mark.extended
 
 PATIENCE = 60
 
 
 @pytest.fixture
 def stack():
+    require_nats_server()
     with ExitStack() as stack:
         yield stack
 
@@ -175,6 +177,36 @@ def test_a_cluster_survives_the_loss_of_its_leader(stack, tmp_path, signum):
     for client in clients:
         wait_for_value(client, b"after")
     check_that_one_writer_wins(clients, 20)
+
+
+@pytest.mark.slow
+def test_no_increment_is_lost_or_doubled_while_the_servers_of_a_cluster_restart(stack, tmp_path):
+    cluster = stack.enter_context(NatsCluster(tmp_path, 3))
+    clients = join(stack, cluster.invite, "abcd")
+    written = []
+    is_done = threading.Event()
+
+    def increment(client):
+        while not is_done.wait(0.02 - time.monotonic() % 0.02):  # all at the same moment
+            if entry := client.read():
+                count = int(entry.value or 0) + 1
+                if client.compare_and_set(b"%d" % count, entry.revision):
+                    written.append(count)
+
+    def wait_for_writes():
+        goal = len(written) + 150
+        wait_until(lambda: len(written) > goal)
+
+    executor = stack.enter_context(ThreadPoolExecutor(len(clients)))
+    stack.callback(is_done.set)
+    for client in clients:
+        executor.submit(increment, client)
+    for index in [0, 1, 2] * 2:
+        wait_for_writes()
+        cluster.kill(index)
+        wait_for_writes()
+        cluster.start(index)
+    assert len(written) == len(set(written))
 
 
 def test_a_transfer_behind_nat_survives_an_address_change(stack, tmp_path):
