@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -38,6 +39,7 @@ from geartrain.run.rank_agreement import agree_on_runs
 from geartrain.run.resume import CHECKPOINT_DIR, with_resume_point
 from geartrain.run.run import BaseRun, RunT, unchecked_copy
 from geartrain.run.startup import Startup
+from geartrain.runtime.init import JOIN_VARIABLE
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.training.callbacks import EarlyStopping
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
@@ -74,6 +76,8 @@ def train(config: TrainConfig) -> RunResult:
         >>> result.model.head
         Linear(in_features=64, out_features=10, bias=True)
     """
+    if config.join is None and config.engine == "real" and os.environ.get(JOIN_VARIABLE):
+        config = replace(config, join=os.environ[JOIN_VARIABLE])
     options = RunOptions.for_training(config)
     with join_launch(config.timeout, config.engine) as launch:
         options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))

@@ -6,7 +6,11 @@ do not travel.
 
 from __future__ import annotations
 
+import math
+import os
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 import numpy as np
@@ -15,11 +19,13 @@ from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
-from geartrain.runtime.elastic.group import STATE_TAG
-from geartrain.runtime.elastic.links import Links, from_message, to_message
+from geartrain.runtime.elastic.channel import Channel
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.local_shards import local_tensor
 
+_TAG = 0
+_MAX_TEXT_BYTES = 2**28
+_MAX_BYTES_IN_FLIGHT = 2**26  # bounds the copies of a GPU's tensors in CPU memory
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 
 
@@ -28,7 +34,7 @@ def check_state(state: Mapping[str, Any]) -> None:
     _dump_state(state, lambda tensor: {})
 
 
-def send_state(links: Links, peers: Sequence[int], state: Mapping[str, Any]) -> None:
+def send_state(channel: Channel, peers: Sequence[int], state: Mapping[str, Any]) -> None:
     """Send `state` to each of `peers`. Of a DTensor, they get the local shard.
 
     Raises:
@@ -43,27 +49,24 @@ def send_state(links: Links, peers: Sequence[int], state: Mapping[str, Any]) -> 
         tensors[checksum] = tensor
         return {"$tensor": [checksum, str(tensor.dtype), list(tensor.shape)]}
 
-    structure = _text_message(_dump_state(state, describe))
+    structure = _dump_state(state, describe)
     for peer in peers:
-        links.send(peer, STATE_TAG, structure)
+        channel.send(peer, _TAG, structure)
     for peer in peers:
         try:
-            wanted = [tensors[checksum] for checksum in load_tagged_json(_receive_text(links, peer))]
+            wanted = [tensors[checksum] for checksum in load_tagged_json(_receive_text(channel, peer))]
         except (ValueError, KeyError, TypeError) as error:
             raise RuntimeError(f"a peer has sent an invalid request: {error}") from error
-        for tensor in wanted:
-            links.send(peer, STATE_TAG, to_message(tensor)).result()  # one copy of a GPU's tensor at a time
-    for peer in peers:
-        _receive_text(links, peer)  # the kernel may still be sending, and the caller may close the links
+        _send_tensors(channel, peer, wanted)
 
 
-def receive_state(links: Links, peer: int, known: Iterable[Tensor]) -> dict[str, Any]:
+def receive_state(channel: Channel, peer: int, known: Iterable[Tensor]) -> dict[str, Any]:
     """Return the state that `peer` sends, with new tensors on the CPU. Raises `RuntimeError` if that fails.
 
     Args:
         known: Tensors that may be part of the state, and are then copied instead of sent.
     """
-    structure = _receive_text(links, peer)
+    structure = _receive_text(channel, peer)
     tensors = {tensor_checksum(tensor): tensor for tensor in map(local_tensor, known)}
     missing: dict[str, tuple[torch.dtype, list[int]]] = {}
 
@@ -74,10 +77,15 @@ def receive_state(links: Links, peer: int, known: Iterable[Tensor]) -> dict[str,
 
     try:
         load_tagged_json(structure, {"$tensor": note_if_missing, "$array": lambda _: None})
-        links.send(peer, STATE_TAG, _text_message(dump_tagged_json(list(missing), dict)))
+        sizes = {checksum: math.prod(shape) * dtype.itemsize for checksum, (dtype, shape) in missing.items()}
+        if sum(sizes.values()) > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
+            raise ValueError(f"its {sum(sizes.values())} bytes exceed the memory of this machine")
+        messages = {checksum: channel.receive(peer, _TAG, size, exact=True) for checksum, size in sizes.items()}
+        channel.send(peer, _TAG, dump_tagged_json(list(missing), dict))
         for checksum, (dtype, shape) in missing.items():
-            tensors[checksum] = from_message(links.receive(peer, STATE_TAG).result(), dtype, shape)
-        links.send(peer, STATE_TAG, _text_message(b"received")).result()
+            data = messages[checksum].result()
+            flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
+            tensors[checksum] = flat.view(shape)
         unused = set(missing)
 
         def take(entry: list[Any]) -> Tensor:
@@ -88,7 +96,7 @@ def receive_state(links: Links, peer: int, known: Iterable[Tensor]) -> dict[str,
             return tensor
 
         return dict(load_tagged_json(structure, {"$tensor": take, "$array": lambda tensor: tensor.numpy()[()]}))
-    except (ValueError, TypeError) as error:
+    except (ValueError, KeyError, TypeError) as error:
         raise RuntimeError(f"a peer has sent an invalid state: {error}") from error
 
 
@@ -106,9 +114,21 @@ def _dump_state(state: Mapping[str, Any], describe: Callable[[Tensor], dict[str,
     return dump_tagged_json(state, encode)
 
 
-def _text_message(text: bytes) -> Tensor:
-    return torch.frombuffer(bytearray(text), dtype=torch.uint8)
+def _send_tensors(channel: Channel, peer: int, tensors: Sequence[Tensor]) -> None:
+    in_flight = deque[tuple[Future[None], int]]()
+    bytes_in_flight = 0
+    for tensor in tensors:
+        copy = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+        copy.view(tensor.shape).copy_(tensor.detach())
+        in_flight.append((channel.send(peer, _TAG, copy.view(torch.uint8).numpy().data), copy.nbytes))
+        bytes_in_flight += copy.nbytes
+        while bytes_in_flight > _MAX_BYTES_IN_FLIGHT:
+            future, size = in_flight.popleft()
+            future.result()
+            bytes_in_flight -= size
+    for future, _ in in_flight:
+        future.result()
 
 
-def _receive_text(links: Links, peer: int) -> bytes:
-    return links.receive(peer, STATE_TAG).result().numpy().tobytes()
+def _receive_text(channel: Channel, peer: int) -> bytes:
+    return bytes(channel.receive(peer, _TAG, _MAX_TEXT_BYTES).result())

@@ -1,4 +1,4 @@
-"""What the round protocol needs from the network: a store for one value, heartbeats, messages and process groups.
+"""What the round protocol needs from the network: a store for one value, heartbeats, messages and channels.
 
 Each worker has its own `Transport`. Any thread may call its methods. It reconnects by itself until it is closed, and
 never gives up on a peer: the protocol decides who has failed.
@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from geartrain.runtime.elastic.group import RoundGroup
-    from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
+    from geartrain.runtime.elastic.channel import Channel
 
 
 @dataclass(frozen=True)
@@ -33,6 +32,10 @@ class Heartbeat:
 
 class Transport(Protocol):
     """One worker's connection to the server. Peers know it by an address of letters, digits and hyphens."""
+
+    @property
+    def error(self) -> str | None:
+        """Why the store cannot be read at the moment, or None."""
 
     def read(self) -> Entry | None:
         """Return the newest known entry without blocking, or None if it has not been read since the last disconnect."""
@@ -62,11 +65,11 @@ class Transport(Protocol):
     def wait(self, timeout: float) -> None:
         """Block until an entry or a message has arrived since the last call, or for `timeout` seconds."""
 
-    def group(self, name: str, addresses: Sequence[str], nodes: Sequence[int], recorder: RankLogRecorder) -> RoundGroup:
-        """Return the process group of `addresses`, without communicating. `nodes` has the node index of each rank.
+    def channel(self, name: str, addresses: Sequence[str], nodes: Sequence[int]) -> Channel:
+        """Return a channel between `addresses`, without communicating. `nodes` has the node index of each.
 
-        A name is used only once. Members create the group at different times, and its operations wait for them until
-        `abort(reason)` is called, which makes them raise `RuntimeError`. Several groups can be open at once.
+        A name is used only once. Members open the channel at different times, and wait for each other until it is
+        aborted. Several channels can be open at once.
         """
 
     def close(self) -> None:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import json
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from geartrain.common.job_record import Report
 from geartrain.common.torch_compat import ForwardingGroup
 from geartrain.training.core.context import Context
 
-_BEAT_SECONDS = 0.5
+_BEAT_SECONDS = 0.2
 _SILENCE_SECONDS = 2.0  # it adds to the time until other nodes give this one up; chosen
 
 
@@ -39,18 +41,38 @@ class NodeWorkers:
         return [json.loads(received.numpy().tobytes()) for received in gathered]
 
 
+def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
+    """Return a node's report from those of its workers. A field that describes the whole node is the first worker's."""
+    projections: list[float] = []
+    for shard in sorted(set(shards)):
+        projections += reports[shards.index(shard)].projections
+    return reports[0].replace(
+        samples=sum(report.samples for report in reports),
+        compute_seconds=max(report.compute_seconds for report in reports),
+        loss_sum=sum(report.loss_sum for report in reports),
+        loss_denominator=sum(report.loss_denominator for report in reports),
+        is_finite=all(report.is_finite for report in reports),
+        projections=tuple(projections),
+    )
+
+
 class WorkerHeartbeats:
     """Tells each worker of a node whether all of them are running, until it is closed. All must create one.
 
     A frozen worker blocks the others of its node, whose threads would go on assuring other nodes that it is alive.
 
-    Args:
-        node_id: See `Request.node`.
+    Attributes:
+        is_hanging: Set this to make this worker count as not running.
+        aborted_group: The last name that any of the workers has passed to `report_abort`.
     """
 
     def __init__(self, ctx: Context, node_id: str) -> None:
         self._rank = ctx.rank
         self._keys = [f"geartrain/heartbeat/{node_id}/{rank}" for rank in range(ctx.num_workers)]
+        self._abort_key = f"geartrain/aborted/{node_id}"
+        self._own_abort = ""
+        self.aborted_group = ""
+        self.is_hanging = False
         self._heard = [time.monotonic()] * ctx.num_workers
         self._closed = threading.Event()
         self._thread = None
@@ -63,7 +85,13 @@ class WorkerHeartbeats:
 
     def are_all_alive(self) -> bool:
         """Return whether all workers have been heard lately. Any thread may call this."""
+        if self.is_hanging:
+            return False
         return self._thread is None or time.monotonic() - min(self._heard) < _SILENCE_SECONDS
+
+    def report_abort(self, group_name: str) -> None:
+        """Tell the other workers, which may be blocked in its exchange, that a group was aborted."""
+        self._own_abort = group_name
 
     def close(self) -> None:
         self._closed.set()
@@ -75,8 +103,15 @@ class WorkerHeartbeats:
             for key in self._keys:
                 store.add(key, 0)  # or reading it would block
             counts = store.multi_get(self._keys)
+            store.compare_set(self._abort_key, "", "none")
+            reported = ""
             while not self._closed.is_set():
-                store.add(self._keys[self._rank], 1)
+                if self._own_abort != reported:
+                    reported = self._own_abort
+                    store.set(self._abort_key, reported)
+                self.aborted_group = store.get(self._abort_key).decode()
+                if not self.is_hanging:
+                    store.add(self._keys[self._rank], 1)
                 previous = counts
                 counts = store.multi_get(self._keys)
                 for rank, count in enumerate(counts):

@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.job_record import JobRecord, JobSpec, Report
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.options import Option
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.membership import Members, Membership, SharedState
@@ -63,7 +63,6 @@ class ElasticLoop:
         model, optimizers: What the loop trains. Several models go into one `nn.ModuleList`.
         spec: What must be equal on all nodes. The node adds the shapes of the model.
         step: The number of steps that the job has completed. The node advances it.
-        max_share: See `Report`. This value applies until the first report.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], spec: JobSpec) -> None:
@@ -71,7 +70,10 @@ class ElasticLoop:
         self.optimizers = list(optimizers)
         self.spec = spec
         self.step = 0
-        self.max_share: int | None = None
+
+    def introduce(self, node: Member) -> Member:
+        """Return this node's entry in the record, with any limits on its share that apply before its first report."""
+        return node
 
     def round_weight(self, assignment: Assignment) -> float:
         """Return `Members.node_share` for the round that starts now. A repeated round keeps its value."""
@@ -79,7 +81,7 @@ class ElasticLoop:
 
     def report(self) -> Report:
         """Return this worker's part of the acknowledgement of a strategy's round. It is called for every attempt."""
-        return Report(max_share=self.max_share)
+        return Report()
 
     def on_commit(self, record: JobRecord) -> None:
         """Called when a strategy's round has been committed with this node's `report`, before it is applied."""
@@ -146,6 +148,7 @@ class ElasticNode(ABC):
         failure: Why it has left, unless it was told to.
         final_step: The number of the job's steps, once it has ended and this node has the final model.
         rounds_by_num_nodes: How many of the strategy's rounds this node has completed, by the number of nodes in them.
+        waiting_seconds: The time spent so far on joining, pauses and commits. Exchanges are not included.
     """
 
     id: str
@@ -155,6 +158,7 @@ class ElasticNode(ABC):
     failure: str | None = None
     final_step: int | None = None
     rounds_by_num_nodes: Counter[int]
+    waiting_seconds = 0.0
 
     @abstractmethod
     def find_job(self) -> JobSpec | None:

@@ -1,0 +1,59 @@
+"""The exchange of the round that ends an elastic job."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.training.checksum import tensor_checksum
+from geartrain.training.core.elastic import ElasticLoop
+
+logger = logging.getLogger(__name__)
+
+
+def agree_on_final_tensors(loop: ElasticLoop, group: dist.ProcessGroup) -> dict[str, Tensor]:
+    """Return the job's value of each of `loop.tensors()` that differs between the members.
+
+    Floating-point buffers, such as batch-norm statistics, belong to each replica, and are averaged. Parameters should
+    be equal, so they never are: the most senior member's count, with a warning.
+
+    Raises:
+        RuntimeError: If a member is lost.
+    """
+    parameters = dict(loop.model.named_parameters(remove_duplicate=False))
+    frozen = {name for name, parameter in parameters.items() if not parameter.requires_grad}
+    tensors = {name: tensor for name, tensor in loop.tensors().items() if name not in frozen}
+    names = _differing_names(tensors, group)
+    if drifted := [name for name in names if name in parameters]:
+        logger.warning(
+            "%d parameter(s) differ between the nodes, such as %s; the final model has those of the most senior node",
+            len(drifted),
+            drifted[0],
+        )
+
+    values = {}
+    works = []
+    for name in names:
+        tensor = tensors[name].detach()
+        if name not in parameters and tensor.is_floating_point():
+            values[name] = tensor.cpu().double() / group.size()
+            works.append(group.allreduce([values[name]]))
+        else:
+            values[name] = tensor.to("cpu", copy=True)
+            works.append(group.broadcast(values[name], 0))
+    for work in works:
+        work.wait()
+    return values
+
+
+def _differing_names(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> list[str]:
+    own = [int(tensor_checksum(tensor)[:15], 16) for tensor in tensors.values()]
+    checksums = torch.tensor(own, dtype=torch.int64, device="cpu")
+    gathered = [torch.empty_like(checksums) for _ in range(group.size())]
+    group.allgather([gathered], [checksums]).wait()
+    differs = torch.stack(gathered).ne(checksums).any(0).tolist()
+    return [name for name, is_different in zip(tensors, differs, strict=True) if is_different]

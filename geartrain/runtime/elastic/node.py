@@ -1,0 +1,722 @@
+"""`ElasticNode` on the round protocol.
+
+The first worker of a node runs the protocol and tells the others each decision, so a node is present or absent as a
+whole. Every worker has its own connection for tensors.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import math
+import secrets
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Literal, TypeVar
+
+import torch
+from torch import Tensor
+
+from geartrain.common.errors import ConfigurationError, GeartrainError, PreemptedError, RunError
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, Report
+from geartrain.common.progress import note_progress
+from geartrain.runtime.elastic.catch_up import CatchUp, StateRoute
+from geartrain.runtime.elastic.client import Client
+from geartrain.runtime.elastic.final_state import agree_on_final_tensors
+from geartrain.runtime.elastic.group import ElasticGroup
+from geartrain.runtime.elastic.invite import Invite
+from geartrain.runtime.elastic.monitor import NodeMonitor, WatchedExchange
+from geartrain.runtime.elastic.presence import MeasuringPlan, Peers, worker_address
+from geartrain.runtime.elastic.protocol import (
+    FINISH,
+    CommitAction,
+    JobLostError,
+    JobRefusedError,
+    Participant,
+    RoundAction,
+    StepAction,
+    random_id,
+)
+from geartrain.runtime.elastic.rendezvous import JobRendezvous
+from geartrain.runtime.elastic.state_transfer import check_state
+from geartrain.runtime.elastic.transport import Transport
+from geartrain.runtime.elastic.workers import NodeWorkers, WorkerHeartbeats, merge_reports
+from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
+from geartrain.training.checksum import tensor_checksum
+from geartrain.training.core.context import Context
+from geartrain.training.core.elastic import Assignment, ElasticLoop, ElasticNode, RepeatStep, optimizer_options
+from geartrain.training.core.hooks import StepHooks
+from geartrain.training.core.membership import Members, Membership, SharedState
+
+logger = logging.getLogger(__name__)
+
+LEAVE_SECONDS = 3.0
+"""How long a node that was told to leave still tries to complete its round."""
+
+_POLL_SECONDS = 0.05
+_QUIET_SECONDS = 3.0  # shorter waits are not logged
+_MAX_OWN_FAILURES = 3  # consecutive exchanges that raise on this node although nothing has aborted them
+_MAX_WRITE_SECONDS = 3.0
+_Measured = TypeVar("_Measured")
+
+
+def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float, seed: int | None) -> ElasticNode:
+    """Implement `Context.join_job`. Raises `ConfigurationError` if the invite cannot be read."""
+    loaded = Invite.load(invite)
+    connect = partial(Client, loaded, timeout=timeout)
+    return JobNode(ctx, recorder, connect, timeout=timeout, seed=seed, min_nodes=loaded.min_nodes)
+
+
+class _Decision(Message):
+    """What the first worker tells the others. `record` and `is_exact` describe the state that the node has."""
+
+    action: StepAction | RoundAction | CommitAction | Literal["found", "measure", "leave", "refused"]
+    record: JobRecord | None = None
+    is_exact: bool = True
+    failure: str | None = None
+    uploads: tuple[StateRoute, ...] = ()
+    download: StateRoute | None = None
+    job: JobSpec | None = None
+    plan: MeasuringPlan | None = None
+
+
+@dataclass(eq=False)
+class _NodeMembership(Membership):
+    """The rounds of one strategy.
+
+    Attributes:
+        purpose, weight: Those of the open round. They are kept while it is repeated.
+        exchange: That of the open round, or None if it has only this node's workers.
+    """
+
+    node: JobNode
+    shared_state: SharedState
+    local: Members
+    purpose: str | None = None
+    weight: float = 0.0
+    exchange: WatchedExchange | None = None
+
+    def start_round(self) -> Members:
+        return self.node.start_round(self)
+
+    def finish_round(self, succeeded: bool) -> bool:
+        return self.node.finish_round(self, succeeded)
+
+
+class JobNode(ElasticNode):
+    """See `ElasticNode`. All workers of the node create it at the same point.
+
+    Args:
+        connect: Returns a new transport with the given address.
+        timeout: Seconds after which a node without progress falls silent, and one that cannot reach the job leaves.
+        seed: See `ElasticNode.seed`. By default, it is random.
+        min_nodes: Training waits while the job has fewer nodes.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        recorder: RankLogRecorder,
+        connect: Callable[[str], Transport],
+        *,
+        timeout: float,
+        seed: int | None = None,
+        min_nodes: int = 1,
+    ) -> None:
+        self._ctx = ctx
+        self._recorder = recorder
+        self._create_transport = connect
+        self._timeout = timeout
+        self._min_nodes = min_nodes
+        self._workers = NodeWorkers(ctx)
+        self.seed = self._workers.share(secrets.randbits(31))[0] if seed is None else seed
+        self._is_connected = False
+        self._participant: Participant | None = None  # only on the first worker
+        self._memberships: list[_NodeMembership] = []
+        self._shard = 0
+        self._saved: Mapping[str, Any] | None = None
+        self._previous_job: str | None = None
+        self._leave_time = math.inf
+        self._reset()
+
+    def _reset(self) -> None:
+        self.record = None
+        self.has_left = False
+        self.failure = None
+        self.final_step = None
+        self.rounds_by_num_nodes = Counter()
+        self._has_joined = False
+        self._is_exact = True
+        self._assignment: Assignment | None = None
+        self._is_in_step = False
+        self._is_finishing = False
+        self._open: _NodeMembership | None = None
+        self._own_failures = 0
+        self._final_tensors: dict[str, Tensor] = {}
+        self._logged_members: list[str] = []
+        self._logged_event = 0
+
+    def _connect(self) -> None:
+        if self._is_connected:
+            return
+        self.id = self._workers.share(random_id())[0]
+        self._transport = self._create_transport(worker_address(self.id, self._workers.rank))
+        device = self._ctx.device
+        device_name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+        node = Member(id=self.id, name=socket.gethostname(), device=device_name, shards=(0,) * self._ctx.num_workers)
+        self._peers = Peers(self._transport, node, sends_heartbeats=self._workers.rank == 0)
+        self._catch_up = CatchUp(self._transport, self._peers, self._workers)
+        heartbeats = WorkerHeartbeats(self._ctx, self.id)
+        self._monitor = NodeMonitor(self._transport, self._peers, heartbeats, self._recorder, self._timeout)
+        self._is_connected = True
+
+    def _disconnect(self) -> None:
+        if self._is_connected:
+            self._is_connected = False
+            self._catch_up.stop()
+            self._monitor.close()
+            self._transport.close()
+
+    @property
+    def _protocol(self) -> Participant:
+        assert self._participant is not None, "only the first worker polls, and only after `begin`"
+        return self._participant
+
+    # --- before training ----------------------------------------------------------------------------------------------
+
+    def find_job(self) -> JobSpec | None:
+        return self._decide(partial(self._poll_rendezvous, self._create_rendezvous(), measures=False)).job
+
+    def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
+        rendezvous = self._create_rendezvous()
+        try:
+            while True:
+                decision = self._decide(partial(self._poll_rendezvous, rendezvous, measures=True))
+                if decision.job is not None:
+                    return decision.job.strategy
+                plan = decision.plan
+                assert plan is not None, "a node that has not joined raises instead of leaving"
+                exchange, members = self._open_exchange(plan.id, plan.nodes, partial(rendezvous.reason_to_abort, plan))
+                results = []
+                try:
+                    results.append(measure(members))
+                except RuntimeError:
+                    if exchange.group.error is None:
+                        raise
+                has_measured = all(self._workers.share(bool(results)))
+                self._close_exchange(exchange)
+                if has_measured:
+                    return results[0]
+        finally:
+            self._disconnect()  # the training may run in other processes
+
+    def _create_rendezvous(self) -> JobRendezvous:
+        if not self._is_connected:
+            self._reset()
+        self._connect()
+        return JobRendezvous(
+            self._transport,
+            self._peers,
+            timeout=self._timeout,
+            min_nodes=self._min_nodes,
+            previous_job=self._previous_job,
+        )
+
+    def _poll_rendezvous(self, rendezvous: JobRendezvous, *, measures: bool) -> _Decision:
+        if not rendezvous.poll_job():
+            return _Decision(action="wait")
+        if rendezvous.job is not None:
+            return _Decision(action="found", job=rendezvous.job.spec)
+        if not measures:
+            return _Decision(action="found")
+        plan = rendezvous.poll_plan()
+        return _Decision(action="wait" if plan is None else "measure", plan=plan)
+
+    def membership(self, shared_state: SharedState, local: Members, shard: int = 0) -> Membership:
+        if not self._memberships:
+            self._reset()
+        self._shard = shard
+        self._memberships.append(_NodeMembership(self, shared_state, local))
+        return self._memberships[-1]
+
+    @property
+    def has_membership(self) -> bool:
+        return bool(self._memberships)
+
+    def begin(self, loop: ElasticLoop) -> None:
+        self._loop = loop
+        check_state(self._state())  # now, and not in the middle of the job when a node asks for it
+        self._connect()
+        shards = tuple(self._workers.share(self._shard))
+        shapes, origin = self._fingerprint_model()
+        saved_record = None
+        if self._saved:
+            saved_record = JobRecord.model_validate_json(self._saved["record"])
+            self._is_exact = self._saved["is_exact"]
+            self._logged_event = max((event.number for event in saved_record.events), default=0)
+        node = loop.introduce(self._peers.own.node.replace(shards=shards))
+        self._peers.update(node=node, step=loop.step, is_exact=self._is_exact)
+        if self._workers.rank == 0:
+            self._participant = Participant(
+                self._transport,
+                self._peers,
+                loop.spec.replace(recipe={**loop.spec.recipe, "checksum of the model's shapes": shapes[:8]}),
+                origin=origin,
+                is_resumed=self._saved is not None,
+                saved=saved_record,
+                timeout=self._timeout,
+                min_nodes=self._min_nodes,
+                previous_job=self._previous_job,
+            )
+
+    def _fingerprint_model(self) -> tuple[str, str]:
+        """Return a checksum of the shapes of all shards, and one of the state with which the node starts."""
+        loop = self._loop
+        tensors = loop.tensors()
+        trained = {name: parameter for name, parameter in loop.model.named_parameters() if parameter.requires_grad}
+        shapes = [f"{name} {parameter.shape} {parameter.dtype}" for name, parameter in trained.items()]
+        shapes += [f"{name} {tensors[name].shape}" for name in loop.model.state_dict() if name in tensors]
+        values = [tensor_checksum(tensor) for tensor in tensors.values()]
+        options = [repr(optimizer_options(optimizer)) for optimizer in loop.optimizers]
+        workers = self._workers.share([_digest([self._shard, shapes]), _digest([self._shard, values, options])])
+        # Sets, because nodes may have different numbers of workers.
+        all_shapes = sorted({worker_shapes for worker_shapes, _ in workers})
+        all_values = sorted({worker_values for _, worker_values in workers})
+        return _digest(all_shapes), _digest([all_values, loop.step])
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    def begin_step(self) -> Assignment | None:
+        if self._is_in_step:
+            return self._assignment
+        if self._has_all_steps() or not self._synchronize() or self._has_all_steps():
+            return None
+        assert self.record is not None, "this node is a member"
+        step = self._loop.step
+        if self._assignment is None or step >= self.record.step:
+            self._assignment = _assignment_in(self.record, self.id, step)
+        else:  # it has completed a delayed round early, and the others still use the earlier shares
+            self._assignment = replace(self._assignment, step=step)
+        self._is_in_step = True
+        return self._assignment
+
+    def _has_all_steps(self) -> bool:
+        return self._loop.spec.steps is not None and self._loop.step >= self._loop.spec.steps
+
+    def end_step(self) -> None:
+        self._is_in_step = False
+        if self.final_step is not None:
+            return
+        self._loop.step += 1
+        self._peers.update(step=self._loop.step)
+        if not self.has_left and any(self._workers.share(self._leave_time < math.inf)):
+            self._complete_open_round()
+            self._leave_job(None)  # before the loop saves, which the others need not wait for
+
+    def _synchronize(self) -> bool:
+        """Wait until this node and all joining ones are members. Return False if it is out of the job."""
+        self._peers.update(step=self._loop.step)
+        try:
+            while not self.has_left and self.final_step is None:
+                decision = self._decide(self._poll_step, grace_seconds=LEAVE_SECONDS if self._open else 0.0)
+                if decision.action == "train":
+                    self._has_joined = True
+                    return True
+                if self._open is not None:  # the state is neither sent nor replaced in the middle of a round
+                    self._complete_open_round()
+                elif decision.action == "end":
+                    self._end_job()
+                elif decision.action in ("pause", "download"):
+                    self._transfer_state(decision)
+            return False
+        finally:
+            self._catch_up.stop()
+
+    def _poll_step(self) -> _Decision:
+        action = self._protocol.poll_step(is_finishing=self._is_finishing)
+        record = self._protocol.latest
+        if self._open is not None or record is None:
+            return _Decision(action=action)
+        if action == "pause":
+            return _Decision(action=action, uploads=self._catch_up.plan_uploads(record))
+        if action == "download":
+            return _Decision(action=action, download=self._catch_up.plan_download(record))
+        return _Decision(action=action)
+
+    def _transfer_state(self, decision: _Decision) -> None:
+        begin = time.monotonic()
+        with self._recorder.record_blocked_time("state of a node"):
+            self._catch_up.upload(decision.uploads, self._state)
+            state = self._catch_up.download(decision.download, lambda: self._loop.tensors().values())
+            if state is not None:
+                self._load_state(state)
+            elif self._workers.rank == 0:
+                self._transport.wait(_POLL_SECONDS)
+        self.waiting_seconds += time.monotonic() - begin
+
+    def _state(self) -> dict[str, Any]:
+        """Return what a joining node needs."""
+        record = self.record
+        state: dict[str, Any] = {"record": record and record.encode().decode(), "loop": self._loop.state_dict()}
+        if record is not None and record.is_finished:
+            state["final"] = self._loop.tensors()
+        else:
+            state["strategies"] = [membership.shared_state.shared_state_dict() for membership in self._memberships]
+        return state
+
+    def _load_state(self, state: dict[str, Any]) -> None:
+        record = JobRecord.model_validate_json(state["record"])
+        if record.is_finished:
+            self._final_tensors = state["final"]
+            self._loop.load_tensors(self._final_tensors)
+        else:
+            for membership, shared in zip(self._memberships, state["strategies"], strict=True):
+                membership.shared_state.load_shared_state_dict(shared)
+                membership.purpose = None
+        self._loop.load_state_dict(state["loop"])
+        self._assignment = None
+        self._peers.update(step=self._loop.step)
+        if self._participant is not None:
+            self._participant.adopt(record)
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    def start_round(self, membership: _NodeMembership) -> Members:
+        """See `Membership.start_round`."""
+        self._complete_open_round()
+        if membership.purpose is None:
+            prefix = FINISH if self._is_finishing else "update"
+            membership.purpose = f"{prefix} {self._memberships.index(membership)} in step {self._loop.step}"
+            membership.weight = 0.0 if self._assignment is None else self._loop.round_weight(self._assignment)
+
+        share = None
+        if self._is_in_step and self._assignment is not None and self._loop.spec.repeats_steps:
+            share = (self._assignment.start, self._assignment.stop)
+        record = self._open_round(membership.purpose, share)
+        if record is None and share is not None:
+            membership.purpose = None
+            self._is_in_step = False
+            raise RepeatStep
+        self._open = membership
+        if record is None:
+            self._is_exact = False
+            self._peers.update(is_exact=False)
+            return membership.local
+
+        membership.exchange, members = self._open_round_exchange(record, membership.purpose)
+        member = record.member(self.id)
+        assert member is not None, "only members open rounds"
+        return replace(members, rejoined=member.is_muted, node_share=membership.weight)
+
+    def finish_round(self, membership: _NodeMembership, succeeded: bool) -> bool:
+        """See `Membership.finish_round`."""
+        exchange = membership.exchange
+        membership.exchange = None
+        is_abandoned = self._open is not membership
+        if not is_abandoned:
+            self._open = None
+        if exchange is None:
+            if not succeeded:
+                raise RunError(f"an exchange among this node's own workers has failed in step {self._loop.step + 1}")
+        elif is_abandoned:
+            self._close_exchange(exchange)
+            return False
+        elif self._finish_exchange(exchange, self._report() if succeeded else None):
+            assert self.record is not None, "the round was committed"
+            self.rounds_by_num_nodes[len(exchange.node_ids)] += 1
+            self._loop.on_commit(self.record)
+        else:
+            return False
+        membership.purpose = None
+        return True
+
+    def _report(self) -> Report:
+        """Return this worker's part of the acknowledgement of a strategy's round."""
+        return self._loop.report()
+
+    def all_gather(self, value: Any) -> list[Any] | None:
+        self._complete_open_round()
+        return self._gather(f"gather in step {self._loop.step}", value)
+
+    def _gather(self, purpose: str, value: Any) -> list[Any] | None:
+        while self._open_round(purpose) is not None:
+            if self._commit(Report(value=value)):
+                assert self.record is not None, "the round was committed"
+                return [report.value for report in self.record.reports.values()]
+        return None
+
+    def _complete_open_round(self) -> None:
+        """Commit a delayed round now. Abandon a round that a forward pass has opened, so that it is repeated."""
+        if self._open is not None and isinstance(self._open.shared_state, StepHooks):
+            self._open.shared_state.wait_for_transfers()
+        if self._open is not None and self._open.exchange is not None:
+            self._open.exchange.group.abort("another round has begun")
+        self._open = None
+
+    def _open_round(self, purpose: str, share: tuple[int, int] | None = None) -> JobRecord | None:
+        """Return the record of the next round, or None if this node cannot take part. See `Participant.poll_round`."""
+        if self.has_left or self.final_step is not None or not self._is_exact:
+            return None
+        decision = self._decide(lambda: _Decision(action=self._protocol.poll_round(purpose, share)))
+        return self.record if decision.action == "exchange" else None
+
+    def _open_round_exchange(self, record: JobRecord, purpose: str) -> tuple[WatchedExchange, Members]:
+        name = _digest([record.round_id, purpose])
+        return self._open_exchange(name, record.members, lambda: self._protocol.reason_to_abort(record))
+
+    def _open_exchange(
+        self, name: str, nodes: Sequence[Member], check: Callable[[], str | None]
+    ) -> tuple[WatchedExchange, Members]:
+        """Create the group of the workers that hold this one's shard. The first worker uses `check` to abort it."""
+        addresses = []
+        positions = []
+        for position, node in enumerate(nodes):
+            for rank, shard in enumerate(node.shards):
+                if shard == self._shard:
+                    addresses.append(worker_address(node.id, rank))
+                    positions.append(position)
+
+        def reason_to_abort() -> str | None:
+            if len(nodes) > 1 and time.monotonic() > self._leave_time + LEAVE_SECONDS:
+                return "this node is leaving"
+            return check() if self._workers.rank == 0 else None
+
+        group = ElasticGroup(self._transport.channel(name, addresses, positions), self._recorder)
+        node_ids = frozenset(node.id for node in nodes)
+        exchange = WatchedExchange(name=name, group=group, node_ids=node_ids, reason_to_abort=reason_to_abort)
+        self._monitor.exchange = exchange
+        return exchange, Members(group=group, nodes=tuple(positions))
+
+    def _close_exchange(self, exchange: WatchedExchange) -> None:
+        if self._monitor.exchange is exchange:
+            self._monitor.exchange = None
+        exchange.group.close()
+
+    def _finish_exchange(self, exchange: WatchedExchange, report: Report | None, *, ends_job: bool = False) -> bool:
+        """Return whether the round was committed. `report` is None if the exchange has failed on this worker."""
+        is_own_failure = report is None and exchange.group.error is None
+        if report is None:
+            self._monitor.abort(exchange, "it has raised an error on this node")
+        outcomes = self._workers.share([report and report.encode().decode(), is_own_failure])
+        is_committed = False
+        if all(text is not None for text, _ in outcomes):
+            reports = [Report.model_validate_json(text) for text, _ in outcomes]
+            is_committed = self._commit(merge_reports(reports, self._peers.own.node.shards), ends_job=ends_job)
+        elif self._participant is not None:
+            self._participant.fail_round()
+
+        if is_committed:
+            self._own_failures = 0
+        else:
+            exchange.group.abort("the round was not committed")
+            logger.info("The exchange of step %d has failed: %s", self._loop.step + 1, exchange.group.error)
+            self._own_failures += any(is_own for _, is_own in outcomes)
+        self._close_exchange(exchange)
+        if self._own_failures >= _MAX_OWN_FAILURES:
+            self._leave_job(f"{self._own_failures} exchanges in a row have raised an error on this node")
+        return is_committed
+
+    def _commit(self, report: Report, *, ends_job: bool = False) -> bool:
+        if self.has_left:
+            return False
+        step = self._loop.step + 1 if self._is_in_step else self._loop.step
+        decision = self._decide(lambda: _Decision(action=self._protocol.poll_commit(report, step, ends_job=ends_job)))
+        return decision.action == "apply"
+
+    # --- decisions ----------------------------------------------------------------------------------------------------
+
+    def _decide(self, poll: Callable[[], _Decision], grace_seconds: float = LEAVE_SECONDS) -> _Decision:
+        """Call `poll` on the first worker until it no longer says to wait, and return its decision on all workers.
+
+        Args:
+            grace_seconds: How long to keep waiting once the node has been told to leave.
+        """
+        begin = time.monotonic()
+        has_logged = False
+        with self._recorder.record_blocked_time("other nodes"):
+            while True:
+                note_progress()
+                is_leaving = time.monotonic() >= self._leave_time + grace_seconds
+                decision, is_leaving = self._share_decision(poll, is_leaving)
+                if is_leaving and decision.action not in ("apply", "end"):
+                    decision = decision.replace(action="leave", failure=None)
+                if decision.action != "wait":
+                    break
+                if self._workers.rank == 0:
+                    if not has_logged and time.monotonic() - begin > _QUIET_SECONDS:
+                        has_logged = self._log_wait()
+                    self._transport.wait(_POLL_SECONDS)
+        self.waiting_seconds += time.monotonic() - begin
+
+        self.record = decision.record
+        self._is_exact = decision.is_exact
+        if decision.action in ("train", "exchange") and self._workers.rank == 0:
+            self._log_changes()
+        if decision.action in ("leave", "refused"):
+            self._leave_job(decision.failure)
+            if not self._has_joined:
+                raise _joining_error(decision)
+        return decision
+
+    def _share_decision(self, poll: Callable[[], _Decision], is_leaving: bool) -> tuple[_Decision, bool]:
+        """Return the first worker's decision, and whether any worker is leaving."""
+        decision = _Decision(action="wait")
+        if self._workers.rank == 0:
+            try:
+                decision = poll()
+            except (JobRefusedError, ConfigurationError) as error:
+                decision = _Decision(action="refused", failure=str(error))
+            except (JobLostError, RunError) as error:
+                decision = _Decision(action="leave", failure=f"{error}{self._connection_error()}")
+        if self._participant is not None:
+            decision = decision.replace(record=self._participant.record, is_exact=self._peers.own.is_exact)
+        if self._ctx.num_workers == 1:
+            return decision, is_leaving
+        shared = self._workers.share([decision.encode().decode(), is_leaving])
+        return _Decision.model_validate_json(shared[0][0]), any(leaves for _, leaves in shared)
+
+    def _connection_error(self) -> str:
+        return f" ({self._transport.error})" if self._transport.error else ""
+
+    def _log_wait(self) -> bool:
+        """Say what this node is waiting for, unless that is only a round. Return whether anything was logged."""
+        what = "the server" if self._transport.error else self._participant and self._participant.waiting_for
+        if what:
+            logger.warning("Waiting up to %g s for %s%s", self._timeout, what, self._connection_error())
+        elif self._peers.own.is_waiting:
+            logger.warning("Waiting for the job's current round to end")
+        return bool(what) or self._peers.own.is_waiting
+
+    def _log_changes(self) -> None:
+        """Log new events and members. As warnings, because nothing else shows that a node trains without the others."""
+        record = self.record
+        assert record is not None, "this node is a member"
+        for event in record.events:
+            concerns_node = bool(self._logged_members) or event.node_id == self.id or event.kind == "rolled back"
+            if event.number > self._logged_event and event.kind != "joined" and concerns_node:
+                logger.warning("Node %s", event)
+        self._logged_event = max((event.number for event in record.events), default=0)
+        members = [member.id for member in record.members]
+        if members != self._logged_members:
+            names = ", ".join(member.name for member in record.members)
+            logger.warning("Step %d has %d node(s): %s", self._loop.step + 1, len(members), names)
+        self._logged_members = members
+
+    # --- checkpoints, leaving and finishing ---------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.record is None:
+            return dict(self._saved or {})
+        if self._participant is not None:
+            self._write_briefly(self._participant.poll_checkpoint)
+        return {"record": self.record.encode().decode(), "is_exact": self._is_exact}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._saved = state
+
+    def leave(self) -> None:
+        self._leave_time = min(self._leave_time, time.monotonic())
+
+    def _leave_job(self, failure: str | None) -> None:
+        if self.has_left:
+            return
+        self.has_left = True
+        self.failure = failure
+        if self._monitor.exchange is not None:
+            self._monitor.exchange.group.abort("this node has left")
+        self._announce_departure(failure)
+
+    def _announce_departure(self, failure: str | None) -> None:
+        if self._participant is not None and not self._peers.own.has_left:
+            self._write_briefly(partial(self._participant.poll_leave, failure))
+            self._peers.announce(has_left=True)
+
+    def _write_briefly(self, poll: Callable[[], bool]) -> None:
+        """Try a write that must not keep this node from saving or exiting."""
+        deadline = time.monotonic() + _MAX_WRITE_SECONDS
+        with suppress(GeartrainError):
+            while not poll() and time.monotonic() < deadline:
+                self._transport.wait(_POLL_SECONDS)
+
+    def finish(self, finish_strategy: Callable[[], None]) -> None:
+        self._is_in_step = False
+        self._complete_open_round()
+        self._is_finishing = True
+        has_finished_strategy = False
+        while self._synchronize():
+            assert self.record is not None, "this node is a member"
+            self._assignment = self._assignment or _assignment_in(self.record, self.id, self._loop.step)
+            # Members that are still training drop out of this round, and later download the final model.
+            if self._gather(f"{FINISH} after step {self._loop.step}", None) is not None:
+                finish_strategy()
+                has_finished_strategy = True
+                self._commit_final_model()
+        if self.has_left and self.record is not None and self.record.is_finished:  # it was only serving other nodes
+            self.has_left = False
+            self.failure = None
+            self._end_job()
+        if self.final_step is not None and not has_finished_strategy:
+            finish_strategy()
+            self._loop.load_tensors(self._final_tensors)
+
+    def _commit_final_model(self) -> None:
+        purpose = f"{FINISH} with the final model"
+        while (record := self._open_round(purpose)) is not None:
+            exchange, members = self._open_round_exchange(record, purpose)
+            tensors = {}
+            report = None
+            with suppress(RuntimeError):
+                tensors = agree_on_final_tensors(self._loop, members.group)
+                report = Report()
+            if self._finish_exchange(exchange, report, ends_job=True):
+                self._loop.load_tensors(tensors)
+                return
+
+    def _end_job(self) -> None:
+        assert self.record is not None, "this node has the final state"
+        self.final_step = self.record.step
+        self._loop.step = self.record.step
+        self._previous_job = self.record.job_id
+        self._announce_departure(None)
+
+    def close(self) -> None:
+        for membership in self._memberships:
+            if membership.exchange is not None:
+                membership.exchange.group.abort("this node has left")
+                self._close_exchange(membership.exchange)
+        self._announce_departure("its training has stopped")
+        self._disconnect()
+        self._participant = None
+        self._memberships = []
+        self._shard = 0
+        self._saved = None
+        self._final_tensors = {}
+        self._leave_time = math.inf
+
+
+def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:
+    member = record.member(node_id)
+    assert member is not None, "only members get assignments"
+    if record.spec.batch is None:
+        fraction = len(member.shards) / sum(len(other.shards) for other in record.members)
+    else:
+        fraction = (member.stop - member.start) / record.spec.batch
+    return Assignment(step=step, start=member.start, stop=member.stop, fraction=fraction)
+
+
+def _joining_error(decision: _Decision) -> GeartrainError:
+    if decision.action == "refused":
+        return ConfigurationError("this node cannot join: {}", decision.failure)
+    if decision.failure is None:
+        return PreemptedError("this node was pre-empted before it joined the job")
+    return RunError("this node could not join the job: {}", decision.failure)
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:32]
