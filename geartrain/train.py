@@ -41,6 +41,7 @@ from geartrain.run.run import BaseRun, RunT, unchecked_copy
 from geartrain.run.startup import Startup
 from geartrain.runtime.init import JOIN_VARIABLE
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
+from geartrain.runtime.launch.module_settings import remember_module_settings
 from geartrain.training.callbacks import EarlyStopping
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
 from geartrain.training.checkpoint.files import list_checkpoints
@@ -79,7 +80,9 @@ def train(config: TrainConfig) -> RunResult:
     if config.join is None and config.engine == "real" and os.environ.get(JOIN_VARIABLE):
         config = replace(config, join=os.environ[JOIN_VARIABLE])
     options = RunOptions.for_training(config)
-    with join_launch(config.timeout, config.engine) as launch:
+    with join_launch(config.timeout, config.engine) as launch, ExitStack() as stack:
+        if config.engine != "simulated" and not launch.is_launched:
+            stack.enter_context(remember_module_settings())
         options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))
         run, backend_type = _create_run(config)
         with open_training(run, options, config) as (run, options, startup):

@@ -6,6 +6,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeInt, PositiveInt
 
+from geartrain.common.recipe import Recipe
+
 # The record is written in every round, so its lists are bounded.
 _MAX_BRANCHES = 64
 _MAX_EVENTS = 16
@@ -42,7 +44,7 @@ class JobSpec(Message):
 
     name: str = ""
     strategy: str
-    recipe: dict[str, str] = {}
+    recipe: Recipe = {}
     batch: PositiveInt | None = None
     steps: NonNegativeInt | None = None
     steps_per_epoch: float | None = None

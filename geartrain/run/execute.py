@@ -53,8 +53,10 @@ from geartrain.training.checkpoint.final_model import (
 )
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.progress import open_progress_display
+from geartrain.training.recipe.description import describe_for_workers
 from geartrain.training.results.run_result import RunResult, RunSetup
 from geartrain.training.task.definition import Task
+from geartrain.training.task.dry_run import is_builtin
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE
 from geartrain.training.task.stream import uneven_epochs_notes
 from geartrain.training.trace.rank_log import RunRecord
@@ -196,6 +198,9 @@ def start_run(
     """
     launch = current_launch(run.engine)
     check_same(launch, {"strategy with its automatic options": str(trainer.strategy), "speeds": trainer.worker_speeds})
+    if _workers_import_user_code(run, trainer):
+        recipe = describe_for_workers(trainer.task, seed=trainer.seed, steps=trainer.steps)
+        trainer = replace(trainer, worker_recipe=recipe)
     if startup.disks.is_leader(launch.rank):
         begin_output(options, startup)  # only now, so that an invalid request changes nothing
     with (
@@ -205,6 +210,13 @@ def start_run(
         if display is not None and result.choice:
             display.console.print(f"{format_choice(result.choice)}\n", markup=False, soft_wrap=True)
         yield observed
+
+
+def _workers_import_user_code(run: BaseRun, trainer: Trainer) -> bool:
+    """Return whether new processes rebuild the task from the user's modules, and so might get another one."""
+    if run.engine == "simulated" or current_launch(run.engine).is_launched or is_builtin(trainer.task):
+        return False
+    return run.workers + len(trainer.services(run.workers)) > 1
 
 
 def is_interruption(error: RunError) -> bool:

@@ -23,6 +23,7 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
 from geartrain.common.job_record import JobSpec
 from geartrain.common.options import Option
+from geartrain.common.recipe import Recipe
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.training.callbacks import Callback
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, check_whole_replicas
@@ -58,6 +59,7 @@ from geartrain.training.loop_clock import LoopClock
 from geartrain.training.loss_history import LossHistory
 from geartrain.training.moving_average import MovingAverage
 from geartrain.training.plateau import PlateauSchedule
+from geartrain.training.recipe.description import check_worker_recipe
 from geartrain.training.reporting import StepReporter
 from geartrain.training.requests import PREEMPTED, RequestKind
 from geartrain.training.rounds import ClientPlan, Rounds, plan_clients
@@ -156,6 +158,7 @@ class Trainer:
         averages_replicas: Whether to evaluate the mean of the replicas, or else the leader's own model.
         hint_after: Seconds of waiting for gradients after which to log the strategy's hint; None: never.
         elastic: The job that these ranks join as one node, if any. `batch` is then that of this node.
+        worker_recipe: What `describe_for_workers` has found in the process that starts the workers.
 
     Calling it returns a `WorkerResult` on a worker, and None on a service.
 
@@ -188,6 +191,7 @@ class Trainer:
     averages_replicas: bool = True
     hint_after: float | None = None
     elastic: ElasticConfig | None = None
+    worker_recipe: Recipe | None = None
 
     @property
     def data_seed(self) -> int:
@@ -278,6 +282,8 @@ class Trainer:
         rounds = None
         batch_sizes = None
         if ctx.role == "worker":
+            if self.worker_recipe is not None:
+                check_worker_recipe(self.worker_recipe, self.task, seed=self.seed, steps=self.steps, rank=ctx.rank)
             batch_sizes = self.local_batch_sizes(ctx)
             with untimed():
                 rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))

@@ -5,22 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from geartrain.common.job_record import JobRecord, JobSpec, Report
+from geartrain.common.recipe import Recipe, recipe_differences
 
 
 def spec_differences(own: JobSpec, job: JobSpec) -> list[str]:
     """Return a line for each difference that keeps a node out of the job."""
-    here = _compared_fields(own)
-    there = _compared_fields(job)
-    names = [name for name in here | there if here.get(name) != there.get(name)]
-    return [f"{name}: {here.get(name)} here, {there.get(name)} in the job" for name in names]
+    return recipe_differences(_compared_fields(own), _compared_fields(job), "here", "in the job")
 
 
-def _compared_fields(spec: JobSpec) -> dict[str, object]:
+def _compared_fields(spec: JobSpec) -> Recipe:
     return {
         "strategy": spec.strategy,
-        "batch": spec.batch,
-        "steps": spec.steps,
-        "repeats failed steps": spec.repeats_steps,
+        "batch": str(spec.batch),
+        "steps": str(spec.steps),
+        "repeats failed steps": str(spec.repeats_steps),
         **spec.recipe,
     }
 

@@ -36,6 +36,7 @@ from geartrain.runtime.launch.child_processes import (
 from geartrain.runtime.launch.cleanup import new_run_folder
 from geartrain.runtime.launch.launcher_env import make_torchrun_env
 from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV, create_server_store
+from geartrain.runtime.launch.module_settings import capture_module_settings
 from geartrain.runtime.launch.preemption import (
     PREEMPTION_POLL_SECONDS,
     PreemptionMonitor,
@@ -101,6 +102,7 @@ def launch(
     """
     require_posix("a run on real processes")
     outcome = LaunchOutcome(tuple(roles), engine)
+    module_settings = capture_module_settings()
     start_time = time.monotonic()
     folder = new_run_folder()
     try:
@@ -115,6 +117,7 @@ def launch(
                 _pickle_program(program),
                 num_threads=num_threads or requested_threads() or 1,
                 settings=settings,
+                module_settings=module_settings,
                 preemptible=preemptible,
             )
 

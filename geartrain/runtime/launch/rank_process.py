@@ -34,6 +34,7 @@ from geartrain.common.errors import GeartrainError, RunError, safe_str
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.common.logs import inherit_verbose_logging
 from geartrain.runtime.launch.linux_syscalls import retain_freed_heap_memory
+from geartrain.runtime.launch.module_settings import ModuleSettings, SettingsImporter
 from geartrain.runtime.launch.preemption import announce_preemption
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.signals import save_signals
@@ -114,6 +115,7 @@ class RankJob:
         program: A pickled `LaunchProgram`.
         num_threads: Number of threads that each rank computes on.
         settings: The parent's PyTorch settings, if the ranks adopt them.
+        module_settings: The values in the parent's own modules.
         preemptible: Whether SIGTERM, SIGUSR1 and Ctrl-C make the workers save a checkpoint before they exit.
     """
 
@@ -124,6 +126,7 @@ class RankJob:
     program: bytes = field(repr=False)
     num_threads: int = 1
     settings: TorchSettings | None = None
+    module_settings: ModuleSettings = field(default_factory=dict, repr=False)
     preemptible: bool = False
 
     @property
@@ -154,7 +157,9 @@ def run_rank(job: RankJob) -> None:
         stream.reconfigure(line_buffering=True, write_through=False)  # type: ignore[union-attr]
     rank = RankProcess(job, int(os.environ["RANK"]))
     try:
-        with use_lazy_pickle_folder(job.folder):
+        importer = SettingsImporter(job.module_settings, job.environ, warns=rank.rank == 0)
+        sys.meta_path.insert(0, importer)
+        with importer.importing(), use_lazy_pickle_folder(job.folder):
             program: LaunchProgram = pickle.loads(job.program)
         if job.settings is not None:  # only now, since unpickling runs the top level of the task's module again
             job.settings.apply()

@@ -51,7 +51,7 @@ def describe_groups(optimizer: Optimizer, scheduler: LRScheduler | None, **task_
         options["lr_scheduler"] = type(scheduler).__name__ if scheduler else None
         if scheduler:
             options.update(_scheduler_options("lr_scheduler", scheduler.state_dict(), index))
-        descriptions.append(json.dumps({key: _format(value) for key, value in options.items()}))
+        descriptions.append(json.dumps({key: format_setting(value) for key, value in options.items()}))
     return descriptions
 
 
@@ -71,16 +71,16 @@ def _scheduler_options(prefix: str, state: Mapping[str, Any], group_index: int) 
     return options
 
 
-def _format(value: Any) -> str:
+def format_setting(value: Any) -> str:
     """Return a text that is equal for equal settings, such as 0 and 0.0, in every process."""
     if value is None or isinstance(value, bool | str):
         return str(value)
     if isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1 and not value.is_meta):
         return f"{float(value):.15g}"
     if isinstance(value, list | tuple):
-        return f"({', '.join(_format(item) for item in value)})"
+        return f"({', '.join(format_setting(item) for item in value)})"
     if isinstance(value, Mapping):
-        items = sorted(f"{key}: {_format(item)}" for key, item in value.items())
+        items = sorted(f"{key}: {format_setting(item)}" for key, item in value.items())
         return f"{{{', '.join(items)}}}"
     return type(value).__name__  # its `repr` may hold an address
 

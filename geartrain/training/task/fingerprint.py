@@ -67,18 +67,6 @@ def has_changed(saved: list[int], current: list[int], reread: Callable[[], list[
     return True
 
 
-def stable_fingerprint(read: Callable[[], list[int]]) -> list[int | None]:
-    """Return the fingerprint that `read` gives, with None for each field that is random; see `has_changed`."""
-    first = read()
-    random_fields: set[int] = set()
-    for _ in range(_NUM_REREADS):
-        other = read()
-        if len(other) != len(first):
-            return [None]
-        random_fields |= _differing_fields(first, other)
-    return [None if field in random_fields else checksum for field, checksum in enumerate(first)]
-
-
 def _differing_fields(first: list[int], second: list[int]) -> set[int]:
     pairs = itertools.zip_longest(first, second)
     return {field for field, (one, other) in enumerate(pairs) if one != other}
