@@ -1,0 +1,275 @@
+"""The round protocol under seeded faults, without a server. `SimulatedJob` checks invariants in every round."""
+
+import itertools
+import random
+
+import pytest
+
+from geartrain.common.job_record import State
+from geartrain.runtime.elastic.presence import SILENCE_SECONDS
+from geartrain.runtime.elastic.protocol import LONG_WAIT_SECONDS, SHORT_WAIT_SECONDS, JobLostError, JobRefusedError
+from tests.runtime.elastic.simulated_job import BATCH, SimulatedJob
+
+NODE_FAULTS = ["kill", "replace", "leave", "freeze", "disconnect"]
+ALL_FAULTS = [*NODE_FAULTS, "lose writes", "lose store", "kill all"]
+WHOLE_STORE = 10**9
+
+
+def train_to(job, node, step):
+    return job.run_until(lambda: len(node.model) >= step)
+
+
+def stop(job, node):
+    node.is_leaving = True
+    job.run_until(lambda: node.outcome == "left")
+    return node.checkpoint
+
+
+def event_kinds(job):
+    return {event.kind for record in job.written for event in record.events}
+
+
+def inject(job, fault, victim):
+    if fault in ("kill", "replace"):
+        victim.kill()
+        has_other_checkpoint = any(node.checkpoint for node in job.running)
+        job.start(None if fault == "replace" and has_other_checkpoint else victim.checkpoint)
+    elif fault == "leave":
+        victim.is_leaving = True
+        job.run_until(lambda: victim.outcome is not None)
+        job.start(victim.checkpoint)
+    elif fault == "freeze":
+        victim.freeze(job.random.uniform(1, 12))
+    elif fault == "disconnect":
+        victim.disconnect(job.random.uniform(1, 12))
+    elif fault == "kill all":
+        for node in job.running:
+            inject(job, "kill", node)
+    else:
+        job.restart_server(WHOLE_STORE if fault == "lose store" else job.random.randint(1, 4))
+
+
+def run_with_faults(seed, faults, *, spares_a_node):
+    job = SimulatedJob(seed, steps=40, repeats_steps=seed % 2 == 0, noise=0.05)
+    nodes = [job.start() for _ in range(3)]
+    job.run_until(lambda: all(node.checkpoint for node in nodes))
+    for _ in range(10):
+        if max(len(node.model) for node in job.nodes.values()) < 30:
+            victims = job.running[1:] if spares_a_node else job.running
+            inject(job, job.random.choice(faults), job.random.choice(victims))
+            job.run(job.random.uniform(0, 9))
+    job.run_until(lambda: not job.running)
+
+    [model] = {node.model for node in job.nodes.values() if node.outcome == "finished"}
+    assert len(model) == 40
+    assert not any(isinstance(node.outcome, JobLostError) for node in job.nodes.values())
+    assert len({record.job_id for record in job.written}) == 1
+    if job.spec.repeats_steps:
+        assert {update.samples for update in model} == {tuple(range(BATCH))}
+    return job, model
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_no_commit_is_lost_while_one_node_and_the_store_survive(seed):
+    job, model = run_with_faults(seed, NODE_FAULTS, spares_a_node=True)
+    states = list(dict.fromkeys(record.state for record in job.written))
+    assert [state.id for state in states[1:-1]] == [update.round_id for update in model]
+    assert all(later.descends_from(earlier) for earlier, later in itertools.pairwise(states))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_job_ends_with_one_model_after_any_faults(seed):
+    run_with_faults(seed, ALL_FAULTS, spares_a_node=False)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_ancestry_matches_the_full_history(seed):
+    generator = random.Random(seed)
+    histories = {State(id="root"): ["root"]}
+    continued = set()
+    for index in range(40):
+        parent = generator.choice(list(histories)[-4:])
+        child = parent.child(f"s{index}", starts_branch=parent in continued or generator.random() < 0.3)
+        continued.add(parent)
+        histories[child] = [*histories[parent], child.id]
+    for one, other in itertools.product(histories, repeat=2):
+        assert one.common_index(other) == len(set(histories[one]) & set(histories[other])) - 1
+        assert one.descends_from(other) == (other.id in histories[one][:-1])
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_failure_pauses_the_job_for_less_than_ten_seconds(victim):
+    job = SimulatedJob()
+    nodes = [job.start(), job.start()]
+    train_to(job, nodes[0], 3)
+    nodes.pop(victim).kill()
+    assert train_to(job, nodes[0], job.record.step + 2) < 10
+
+
+def test_a_node_that_leaves_is_not_waited_for():
+    job = SimulatedJob()
+    staying = job.start()
+    leaving = job.start()
+    train_to(job, staying, 3)
+    stop(job, leaving)
+    assert train_to(job, staying, job.record.step + 2) < SILENCE_SECONDS
+    assert event_kinds(job) == {"joined", "left"}
+
+
+@pytest.mark.parametrize("lost_writes", [3, WHOLE_STORE])
+def test_running_nodes_restore_the_store(lost_writes):
+    job = SimulatedJob()
+    node = job.start()
+    job.start()
+    train_to(job, node, 8)
+    before = node.model
+    job.restart_server(lost_writes)
+    train_to(job, node, 12)
+    assert node.model[:8] == before
+
+
+def test_a_blank_node_does_not_take_an_empty_store_from_nodes_that_are_reconnecting():
+    job = SimulatedJob()
+    node = job.start()
+    train_to(job, node, 8)
+    before = node.model
+    job.restart_server(WHOLE_STORE)
+    node.disconnect(3)
+    blank = job.start()
+    train_to(job, blank, 12)
+    assert blank.model[:8] == before
+
+
+def test_the_newest_checkpoint_restores_a_lost_store():
+    job = SimulatedJob()
+    first = job.start()
+    second = job.start()
+    train_to(job, first, 3)
+    older = stop(job, first)
+    train_to(job, second, 8)
+    newer = stop(job, second)
+    job.restart_server(WHOLE_STORE)
+    early = job.start(older)
+    job.start()
+    job.run(SHORT_WAIT_SECONDS / 2)
+    job.start(newer)
+    train_to(job, early, 12)
+    assert early.model[: len(newer.model)] == newer.model
+
+
+def test_a_blank_node_waits_for_a_saved_state():
+    job = SimulatedJob()
+    node = job.start(saves_every=0)
+    train_to(job, node, 3)
+    checkpoint = stop(job, node)
+    blank = job.start()
+    impatient = job.start(timeout=20)
+    job.run(2 * LONG_WAIT_SECONDS)
+    assert blank.model == ()
+    assert isinstance(impatient.outcome, JobLostError)
+    job.start(checkpoint)
+    train_to(job, blank, 6)
+    assert blank.model[: len(checkpoint.model)] == checkpoint.model
+
+
+@pytest.mark.parametrize(("saves_every", "kept"), [(5, 5), (0, 0)])
+def test_a_lost_state_is_replaced_by_its_newest_ancestor(saves_every, kept):
+    job = SimulatedJob()
+    node = job.start(saves_every=saves_every)
+    train_to(job, node, 8)
+    node.kill()
+    blank = job.start()
+    job.start(node.checkpoint)
+    assert train_to(job, blank, 9) > SHORT_WAIT_SECONDS
+    assert len(set(blank.model) & set(node.model)) == kept
+    [event] = [event for event in job.record.events if event.kind == "rolled back"]
+    assert f"{kept + 1} to 8" in event.detail
+
+
+def test_a_checkpoint_of_an_abandoned_branch_neither_wins_nor_is_overwritten():
+    job = SimulatedJob()
+    node = job.start()
+    train_to(job, node, 6)
+    older = node.checkpoint
+    train_to(job, node, 20)
+    newer = stop(job, node)
+    current = job.start(older)
+    train_to(job, current, 7)
+    late = job.start(newer)
+    train_to(job, current, 10)
+    assert isinstance(late.outcome, JobRefusedError)
+    assert late.checkpoint is newer
+
+
+@pytest.mark.parametrize("difference", ["lineage", "strategy", "batch", "steps"])
+def test_a_node_of_another_training_is_refused(difference):
+    job = SimulatedJob()
+    node = job.start()
+    train_to(job, node, 3)
+    if difference == "lineage":
+        earlier = SimulatedJob()
+        earlier.new_id()
+        old = earlier.start()
+        train_to(earlier, old, 20)
+        stranger = job.start(stop(earlier, old))
+    else:
+        value = "diloco" if difference == "strategy" else 7
+        stranger = job.start(spec=job.spec.replace(**{difference: value}))
+    train_to(job, node, 8)
+    assert isinstance(stranger.outcome, JobRefusedError)
+    assert difference in str(stranger.outcome)
+    assert [event.node_id for event in job.record.events] == [node.id]
+
+
+def test_a_job_that_never_took_a_step_can_be_started_with_other_options():
+    job = SimulatedJob()
+    first = job.start(min_nodes=2)
+    job.run(10)
+    assert first.model == ()
+    first.kill()
+    train_to(job, job.start(spec=job.spec.replace(strategy="diloco")), 2)
+
+
+def test_nobody_trains_after_the_end_unless_the_job_is_extended():
+    job = SimulatedJob(steps=10)
+    node = job.start()
+    train_to(job, node, 6)
+    halfway = node.checkpoint
+    job.run_until(lambda: node.outcome == "finished")
+    late = [job.start(), job.start(halfway)]
+    job.run_until(lambda: not job.running)
+    assert [(type(each.outcome), len(each.model)) for each in late] == [(JobRefusedError, 0), (JobRefusedError, 5)]
+
+    longer = job.start(node.checkpoint, spec=job.spec.replace(steps=12))
+    job.run_until(lambda: longer.outcome == "finished")
+    assert longer.model[:-2] == node.model
+
+
+@pytest.mark.parametrize(("fault", "seconds"), [("disconnect", 40), ("freeze", 100)])
+def test_a_node_comes_back_after_an_outage_or_any_sleep(fault, seconds):
+    job = SimulatedJob()
+    other = job.start()
+    node = job.start(timeout=60)
+    train_to(job, node, 3)
+    getattr(node, fault)(seconds)
+    job.run(seconds)
+    train_to(job, node, len(other.model) + 3)
+
+
+def test_a_node_gives_up_after_the_timeout():
+    job = SimulatedJob()
+    node = job.start(timeout=30)
+    train_to(job, node, 3)
+    node.disconnect(1000)
+    assert 30 <= job.run_until(lambda: isinstance(node.outcome, JobLostError)) < 35
+
+
+def test_malformed_values_do_not_stop_the_job():
+    job = SimulatedJob()
+    node = job.start()
+    train_to(job, node, 3)
+    for garbage in [b"\xff", b"{}", b'{"node": {"id": "a.>", "name": ""}}']:
+        node.messages.append(garbage)
+        node.heard["stranger"] = (garbage, job.now)
+        job.write(garbage, job.log[-1].revision)
+        train_to(job, node, len(node.model) + 2)
