@@ -176,6 +176,7 @@ class JobRecord(Message):
     """An elastic job. It changes only by compare-and-set.
 
     Attributes:
+        server_id: A checksum of the public part of the invite, which outlives the server's store.
         round_id: Names the one round that may be committed on top of this record. Every write draws a new one.
         origin: The ID of the state from which the job began.
         state: The last committed state.
@@ -195,6 +196,7 @@ class JobRecord(Message):
     """
 
     job_id: Identifier
+    server_id: str = ""
     spec: JobSpec
     round_id: Identifier
     origin: Identifier

@@ -70,7 +70,8 @@ def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: 
     """Implement `Context.join_job`. Raises `ConfigurationError` if the invite cannot be read."""
     loaded = Invite.load(invite)
     connect = partial(Client, loaded, timeout=timeout)
-    return JobNode(ctx, recorder, connect, timeout=timeout, seed=seed, min_nodes=loaded.min_nodes)
+    server_id = _digest([loaded.ca, loaded.job])
+    return JobNode(ctx, recorder, connect, timeout=timeout, seed=seed, min_nodes=loaded.min_nodes, server_id=server_id)
 
 
 class _Decision(Message):
@@ -117,6 +118,7 @@ class JobNode(ElasticNode):
         timeout: Seconds after which a node without progress falls silent, and one that cannot reach the job leaves.
         seed: See `ElasticNode.seed`. By default, it is random.
         min_nodes: Training waits while the job has fewer nodes.
+        server_id: See `JobRecord`.
     """
 
     def __init__(
@@ -128,12 +130,14 @@ class JobNode(ElasticNode):
         timeout: float,
         seed: int | None = None,
         min_nodes: int = 1,
+        server_id: str = "",
     ) -> None:
         self._ctx = ctx
         self._recorder = recorder
         self._create_transport = connect
         self._timeout = timeout
         self._min_nodes = min_nodes
+        self._server_id = server_id
         self._workers = NodeWorkers(ctx)
         self.seed = self._workers.share(secrets.randbits(31))[0] if seed is None else seed
         self._is_connected = False
@@ -270,6 +274,7 @@ class JobNode(ElasticNode):
                 origin=origin,
                 is_resumed=self._saved is not None,
                 saved=saved_record,
+                server_id=self._server_id,
                 timeout=self._timeout,
                 min_nodes=self._min_nodes,
                 previous_job=self._previous_job,
@@ -324,7 +329,7 @@ class JobNode(ElasticNode):
         self._peers.update(step=self._loop.step)
         try:
             while not self.has_left and self.final_step is None:
-                decision = self._decide(self._poll_step, grace_seconds=LEAVE_SECONDS if self._open else 0.0)
+                decision = self._decide(self._poll_step, is_in_round=self._open is not None)
                 if decision.action == "train":
                     self._has_joined = True
                     return True
@@ -531,13 +536,14 @@ class JobNode(ElasticNode):
 
     # --- decisions ----------------------------------------------------------------------------------------------------
 
-    def _decide(self, poll: Callable[[], _Decision], grace_seconds: float = LEAVE_SECONDS) -> _Decision:
+    def _decide(self, poll: Callable[[], _Decision], *, is_in_round: bool = True) -> _Decision:
         """Call `poll` on the first worker until it no longer says to wait, and return its decision on all workers.
 
         Args:
-            grace_seconds: How long to keep waiting once the node has been told to leave.
+            is_in_round: Whether to keep waiting for a moment once the node has been told to leave.
         """
         begin = time.monotonic()
+        grace_seconds = LEAVE_SECONDS if is_in_round else 0.0
         has_logged = False
         with self._recorder.record_blocked_time("other nodes"):
             while True:
@@ -554,7 +560,7 @@ class JobNode(ElasticNode):
                     self._transport.wait(_POLL_SECONDS)
         self.waiting_seconds += time.monotonic() - begin
 
-        self.record = decision.record
+        self.record = decision.record or self.record
         self._is_exact = decision.is_exact
         if decision.action in ("train", "exchange") and self._workers.rank == 0:
             self._log_changes()

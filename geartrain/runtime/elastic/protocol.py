@@ -81,6 +81,7 @@ class Participant:
         origin: A checksum of the state with which the node starts.
         is_resumed, saved: Whether it has loaded a checkpoint, and the record in that, if any.
         timeout: Seconds to wait for the server, for the state, or for `min_nodes` members.
+        server_id: See `JobRecord`.
         previous_job: The ID of a job that this process has finished, and whose record it may replace.
 
     Attributes:
@@ -101,6 +102,7 @@ class Participant:
         saved: JobRecord | None = None,
         timeout: float,
         min_nodes: int = 1,
+        server_id: str = "",
         previous_job: str | None = None,
         clock: Callable[[], float] = time.monotonic,
         new_id: Callable[[], str] = random_id,
@@ -114,6 +116,7 @@ class Participant:
         self._first_step = peers.own.step
         self._timeout = timeout
         self._min_nodes = min_nodes
+        self._server_id = server_id
         self._previous_job = previous_job
         self._clock = clock
         self._new_id = new_id
@@ -432,7 +435,8 @@ class Participant:
     def _seconds_before_rollback(self, record: JobRecord) -> float:
         own = self.peers.own
         is_blank = not self._is_resumed and own.step == self._first_step
-        if is_blank and record.checkpoint_step is not None:
+        has_foreign_state = own.state is None and own.step != self._first_step
+        if has_foreign_state or (is_blank and record.checkpoint_step is not None):
             return float("inf")
         if own.is_exact and own.step >= record.step:  # no step is lost
             return 0.0
@@ -488,13 +492,25 @@ class Participant:
             return None
         if not self.has_joined and self._reuse_idle_job(record):
             return None
-        if refusal := self._refusal(record):
-            raise JobRefusedError(refusal)
-        if self.record is not None and self.record.state.descends_from(record.state):
+        if self.record is not None and self._has_store_lost(self.record, record):
             self._restore(self.record)
             return None
+        if refusal := self._refusal(record):
+            raise JobRefusedError(refusal)
+        if self.record is not None and self.record.job_id != record.job_id:
+            self._forget_job()
         self._follow(record)
         return None if self._report_checkpoint(record) else record
+
+    def _has_store_lost(self, own: JobRecord, stored: JobRecord) -> bool:
+        """Return whether the store has lost the commit of `own`, so that this node should write it back."""
+        if rules.spec_differences(self._spec, stored.spec):
+            return False
+        if own.job_id == stored.job_id:
+            return own.state.descends_from(stored.state)
+        # A blank node may have found the store empty before this one came back, and have started the job again.
+        is_same_training = self.has_joined or (own.server_id == stored.server_id and own.origin == stored.origin)
+        return is_same_training and not own.is_finished and own.step > stored.step
 
     def _follow(self, record: JobRecord) -> None:
         """Draw the consequences of a record of this node's job."""
@@ -513,7 +529,8 @@ class Participant:
             self.peers.update(is_exact=False)
         self.latest = record
         self.peers.announce(job_id=record.job_id)
-        is_own_start = self.record is None and record.state.id == self._origin
+        is_unchanged = self.record is None and self.peers.own.step == self._first_step
+        is_own_start = is_unchanged and record.state.id == self._origin
         if self._has_state(record) or is_own_start or record.state.id == self._uncommitted_state_id():
             self.adopt(record)
 
@@ -527,11 +544,10 @@ class Participant:
         step = self.peers.own.step
         advice = "\n  join without this checkpoint and with a new folder, or continue it on a new server"
         if own is None or own.job_id != record.job_id:
-            if self.has_joined:
+            if self.has_joined and (self._is_resumed or (own is not None and own.is_finished)):
                 return "the server now has another job\n  continue this one on a new server"
             if self._is_resumed and self._origin != record.origin:
                 return f"checkpoint lineage: this node's checkpoint of step {step} is from another training{advice}"
-            self._forget_job()
             return None
         common = own.state.common_index(record.state)
         if common < min(own.state.index, record.state.index) and own.step > record.step:
@@ -599,6 +615,7 @@ class Participant:
     def _create_job(self) -> None:
         record = JobRecord(
             job_id=self._new_id(),
+            server_id=self._server_id,
             spec=self._spec,
             round_id=self._new_id(),
             origin=self._origin,
@@ -610,7 +627,9 @@ class Participant:
 
     def _restore(self, record: JobRecord) -> None:
         if self.latest is None:  # it is from a checkpoint, whose members were earlier launches
-            record = record.replace(spec=self._spec, members=(), joining=(), is_finished=False)
+            record = record.replace(
+                server_id=self._server_id, spec=self._spec, members=(), joining=(), is_finished=False
+            )
         self._write(record.replace(starts_branch=True).with_event("restored", self.peers.own.node, time.time()))
 
     def _wait_for(self, what: str) -> float:

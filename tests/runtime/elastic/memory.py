@@ -44,7 +44,6 @@ class MemoryServer(ExitStack):
         self.enter_context(mock.patch.dict(os.environ, LOOPBACK_ENV))
         self.enter_context(temporary_process_groups())
         dist.init_process_group("gloo", store=make_local_store(), rank=0, world_size=1)
-        self.callback(dist.destroy_process_group)
         thread = threading.Thread(target=self._deliver_frames, daemon=True)
         thread.start()
         self.callback(thread.join)

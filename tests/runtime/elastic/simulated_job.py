@@ -40,6 +40,7 @@ class SimulatedJob:
     def __init__(self, seed=0, *, steps=10_000, repeats_steps=True, noise=0.0):
         self.random = random.Random(seed)
         self.spec = JobSpec(strategy="ddp", batch=BATCH, steps=steps, repeats_steps=repeats_steps)
+        self.server_id = f"server-{seed}"
         self.noise = noise
         self.now = 0.0
         self.nodes = {}
@@ -141,6 +142,7 @@ class SimulatedNode:
             saved=checkpoint and checkpoint.record,
             timeout=timeout,
             min_nodes=min_nodes,
+            server_id=job.server_id,
             clock=lambda: job.now,
             new_id=job.new_id,
         )

@@ -63,7 +63,7 @@ def run_with_faults(seed, faults, *, spares_a_node):
     [model] = {node.model for node in job.nodes.values() if node.outcome == "finished"}
     assert len(model) == 40
     assert not any(isinstance(node.outcome, JobLostError) for node in job.nodes.values())
-    assert len({record.job_id for record in job.written}) == 1
+    assert job.record.job_id == job.written[0].job_id
     if job.spec.repeats_steps:
         assert {update.samples for update in model} == {tuple(range(BATCH))}
     return job, model
@@ -128,14 +128,19 @@ def test_running_nodes_restore_the_store(lost_writes):
     assert node.model[:8] == before
 
 
-def test_a_blank_node_does_not_take_an_empty_store_from_nodes_that_are_reconnecting():
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_blank_node_that_finds_the_store_empty_yields_to_the_job(is_restarted):
     job = SimulatedJob()
     node = job.start()
     train_to(job, node, 8)
     before = node.model
+    checkpoint = stop(job, node) if is_restarted else None
     job.restart_server(WHOLE_STORE)
-    node.disconnect(3)
+    node.disconnect(5)
     blank = job.start()
+    train_to(job, blank, 1)
+    if is_restarted:
+        job.start(checkpoint)
     train_to(job, blank, 12)
     assert blank.model[:8] == before
 
@@ -207,7 +212,7 @@ def test_a_node_of_another_training_is_refused(difference):
     node = job.start()
     train_to(job, node, 3)
     if difference == "lineage":
-        earlier = SimulatedJob()
+        earlier = SimulatedJob(seed=1)
         earlier.new_id()
         old = earlier.start()
         train_to(earlier, old, 20)
