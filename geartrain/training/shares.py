@@ -53,7 +53,13 @@ class Capacity:
 
 
 def divide(
-    batch: int, capacities: Sequence[Capacity], *, unit: int = 1, previous: Sequence[int] | None = None
+    batch: int,
+    capacities: Sequence[Capacity],
+    *,
+    unit: int = 1,
+    previous: Sequence[int] | None = None,
+    min_speedup: float = _MIN_SPEEDUP,
+    allow_standby: bool = True,
 ) -> list[int]:
     """Return each member's number of samples of a global batch, such that the last one finishes as early as possible.
 
@@ -64,7 +70,8 @@ def divide(
         capacities: The members, in order of seniority, which breaks ties.
         unit: Shares are multiples of this, for a loss that couples the samples of a micro-batch. If it does not
             divide `batch`, the last share ends with a smaller micro-batch.
-        previous: The current shares of the same members. They are kept unless new ones are clearly faster.
+        previous: The current shares of the same members. They are kept unless new ones gain `min_speedup`.
+        allow_standby: If False, even the slowest member gets its minimum.
 
     Example:
         >>> divide(24, [Capacity(speed=100), Capacity(speed=20), Capacity(speed=1)])
@@ -74,13 +81,18 @@ def divide(
         return []
     has_local_data = all(capacity.local_samples for capacity in capacities)
     if has_local_data:
-        return _divide_by_size(batch, capacities, unit)
+        # No other member can train on this data, so even a small dataset gets its minimum.
+        sizes = [capacity.local_samples or 0 for capacity in capacities]
+        return _divide_among_all(batch, capacities, sizes, unit)
 
     speeds = _estimated_speeds(capacities)
-    shares = _divide_by_speed(batch, capacities, speeds, unit)
+    if allow_standby:
+        shares = _divide_with_standby(batch, capacities, speeds, unit)
+    else:
+        shares = _divide_among_all(batch, capacities, speeds, unit)
     if previous is None or sum(previous) != sum(shares) or not _can_keep(previous, capacities):
         return shares
-    if _step_seconds(previous, speeds) > _MIN_SPEEDUP * _step_seconds(shares, speeds):
+    if _step_seconds(previous, speeds) > min_speedup * _step_seconds(shares, speeds):
         return shares
     return list(previous)
 
@@ -100,13 +112,18 @@ def share_ranges(shares: Sequence[int]) -> list[range]:
     return ranges
 
 
+def split_into_microbatches(share: int, count: int) -> list[int]:
+    """Return the sizes of `count` near-equal micro-batches."""
+    return [even_split_size(share, count, index) for index in range(count)]
+
+
 def _estimated_speeds(capacities: Sequence[Capacity]) -> list[float]:
     measured = [capacity.speed for capacity in capacities if capacity.speed]
     default = fmean(measured) if measured else 1.0
     return [capacity.speed or default for capacity in capacities]
 
 
-def _divide_by_speed(batch: int, capacities: Sequence[Capacity], speeds: Sequence[float], unit: int) -> list[int]:
+def _divide_with_standby(batch: int, capacities: Sequence[Capacity], speeds: Sequence[float], unit: int) -> list[int]:
     num_units = math.ceil(batch / unit)
     limits = _unit_limits(num_units, capacities, unit)
     while True:
@@ -126,19 +143,17 @@ def _divide_by_speed(batch: int, capacities: Sequence[Capacity], speeds: Sequenc
         limits[standby] = 0
 
 
-def _divide_by_size(batch: int, capacities: Sequence[Capacity], unit: int) -> list[int]:
+def _divide_among_all(batch: int, capacities: Sequence[Capacity], weights: Sequence[float], unit: int) -> list[int]:
     num_units = math.ceil(batch / unit)
     limits = _unit_limits(num_units, capacities, unit)
     counts = [0] * len(capacities)
-    # No other member can train on this data, so even a small dataset gets its minimum.
     for member, capacity in enumerate(capacities):
         needed = math.ceil(capacity.minimum / unit)
         if needed <= min(limits[member], num_units - sum(counts)):
             counts[member] = needed
         else:
             limits[member] = 0
-    sizes = [capacity.local_samples or 0 for capacity in capacities]
-    _add_remaining_units(counts, num_units, sizes, limits)
+    _add_remaining_units(counts, num_units, weights, limits)
     return _to_samples(counts, batch, unit)
 
 

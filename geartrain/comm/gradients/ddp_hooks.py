@@ -1,7 +1,7 @@
 """The step hooks of `ddp`. Sparse gradients, a delay and momentum correction are optional parts of them.
 
 Each step is one round of `Context.membership`. If a member is lost, the reducer restores this worker's own gradients,
-and the remaining members exchange them again.
+and the remaining members exchange them again. In an elastic job, a task repeats the whole step with new shares instead.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from geartrain.comm.gradients.sparse_rows import SparseRows
 from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
+from geartrain.training.core.elastic import RepeatStep
 from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.hyperparameters import sgd_momentum
 from geartrain.training.core.membership import Members
@@ -83,6 +84,7 @@ class DDPHooks(GradientSyncHooks):
             self.consumes_gradients = bool(self.exchange.gradient_history())
 
         self._started: list[Tensor] = []
+        self._velocities_before_step: list[Tensor] = []
         self._applied_weight = 1.0
         self._loss: Tensor | None = None
         self._members: Members | None = None
@@ -182,6 +184,8 @@ class DDPHooks(GradientSyncHooks):
         index = len(self._started)
         self._started.append(bucket.flat)
         if self._momentum is not None:
+            if self._ctx.elastic is not None and not self._is_user_loop:
+                self._velocities_before_step.append(self._momentum.velocities[index].clone())
             self._momentum.apply(index, bucket.flat)
         if self._members is not None:  # Otherwise the loop has bypassed the model's forward, and no round is open.
             self._start_reduction(index, self._members)
@@ -205,7 +209,11 @@ class DDPHooks(GradientSyncHooks):
         self._buckets.flush()
         self._sync_started = False
         if self._members_can_change:
-            self._complete_among_remaining_members()
+            try:
+                self._complete_among_remaining_members()
+            except RepeatStep:
+                self._discard_step()
+                raise
         else:
             assert self._members is not None, "fixed members have one endless round"
             self._wait(self._members)
@@ -214,12 +222,21 @@ class DDPHooks(GradientSyncHooks):
             for index, flat in enumerate(self._started):
                 self._momentum.undo(index, flat)
         self._started.clear()
+        self._velocities_before_step.clear()
         if self._moved_momentum is not None:
             self._moved_momentum.check_unchanged()
         if self._is_user_loop and self.consumes_gradients:  # a task removes overflows before the exchange
             self._clear_history_after_overflow()
         if self._sparse_rows is not None:
             self._sparse_rows.commit(self._loop.optimizer)
+
+    def _discard_step(self) -> None:
+        """Undo what the step has changed outside of the reducer, which has already undone its round."""
+        if self._momentum is not None:
+            for velocity, before in zip(self._momentum.velocities, self._velocities_before_step, strict=True):
+                velocity.copy_(before)
+        self._started.clear()
+        self._velocities_before_step.clear()
 
     def _wait(self, members: Members) -> None:
         # A plain all-reduce is fully launched, so the search for unused parameters can overlap with it.

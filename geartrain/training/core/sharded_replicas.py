@@ -129,6 +129,15 @@ class LocalShardStepHooks(StepHooks):
         self._inner.after_step()
         self._shards.release_gradients()
 
+    def skip_step(self, optimizer_step: Callable[[], Any]) -> None:
+        def copy_gradients_and_step() -> Any:
+            self._shards.copy_gradients_to_dtensors()
+            return optimizer_step()
+
+        self._shards.refresh_views()
+        self._inner.skip_step(copy_gradients_and_step)
+        self._shards.release_gradients()
+
     def step_metrics(self) -> Mapping[str, float]:
         return self._inner.step_metrics()
 

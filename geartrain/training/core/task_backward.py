@@ -43,6 +43,7 @@ class TaskBackward(Stateful):
         on_rescale: Called with the factor when the gradients of earlier micro-batches are corrected.
         after_microbatch: Called by `accumulate` after each backward pass, with the factor that scaled its loss.
         in_last_microbatch: False while gradients only accumulate, and so must not be sent.
+        microbatch_sizes: If set, they replace `num_microbatches`.
     """
 
     saved = ("scaler",)
@@ -64,6 +65,7 @@ class TaskBackward(Stateful):
         self.on_rescale: Callable[[float | Tensor], None] = lambda factor: None
         self.after_microbatch: Callable[[float | Tensor], None] = lambda weight: None
         self.in_last_microbatch = True
+        self.microbatch_sizes: Sequence[int] | None = None
         self._num_microbatches = num_microbatches
         self._items: float | Tensor = 0.0
         self._samples = 0
@@ -138,6 +140,8 @@ class TaskBackward(Stateful):
 
     def split(self, batch: Batch) -> list[Batch]:
         """Return the micro-batches of `batch`."""
+        if self.microbatch_sizes is not None:
+            return batch.split_into(self.microbatch_sizes)
         return [batch] if self._num_microbatches == 1 else batch.split(self._num_microbatches)
 
     def accumulate(
@@ -150,8 +154,9 @@ class TaskBackward(Stateful):
             signal: Called before the last backward pass with 0, or with NaN if the loss is not finite.
         """
         losses = []
-        for index, microbatch in enumerate(self.split(batch)):
-            self.in_last_microbatch = index == self._num_microbatches - 1
+        microbatches = self.split(batch)
+        for index, microbatch in enumerate(microbatches):
+            self.in_last_microbatch = index == len(microbatches) - 1
             loss = forward(microbatch)
             losses.append(loss.detach())
             if self.in_last_microbatch:
@@ -187,14 +192,18 @@ class TaskBackward(Stateful):
         if self._overflow_counts is None:
             self.count_overflows(loss, self.group)
         counts = self._overflow_counts
-        self._overflow_counts = None
-        self._finite_flags = []
+        self.clear_overflows()
         if self.scaler is None or counts is None:
             return False
         overflows, nonfinite_losses = counts
         # A non-finite loss must reach the weights, because that is what stops the other workers.
         self.scaler.update(overflowed=bool(overflows) and not nonfinite_losses)
         return self.scaler.overflowed
+
+    def clear_overflows(self) -> None:
+        """Forget the overflows of this step."""
+        self._overflow_counts = None
+        self._finite_flags = []
 
     def _all_reduce(self, group: dist.ProcessGroup | None, *values: float) -> tuple[float, ...]:
         if group is None or group.size() == 1:

@@ -139,6 +139,7 @@ class TaskWorker(HookedWorker):
 
     def _forward_backward(self, batch: Batch) -> BackwardResult | None:
         self._batch = batch
+        self._backward.microbatch_sizes = self.microbatch_sizes
         signal = None
         if self.step_hooks.sums_gradients:  # the weight scales the loss, which saves a pass over the gradients
             signal = partial(self.step_hooks.signal_nonfinite_loss, self._nonfinite_flag_param)
@@ -152,6 +153,9 @@ class TaskWorker(HookedWorker):
             return None
         unused = [parameter for parameter in self._parameters if parameter.grad is None]
         return BackwardResult(replica_loss=loss.mean, worker_loss=loss.mean, items=loss.items, unused_parameters=unused)
+
+    def discard_step(self) -> None:
+        self._backward.clear_overflows()
 
     def _release_gradients(self) -> None:
         self._batch = None

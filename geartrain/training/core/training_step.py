@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -41,6 +41,15 @@ class BackwardResult:
     unused_parameters: Sequence[nn.Parameter]
 
 
+@dataclass(frozen=True, kw_only=True)
+class ComputedGradients:
+    """A worker's own part of a step. `seconds` covers loading the `samples`, forward and backward."""
+
+    samples: int
+    seconds: float
+    backward: BackwardResult
+
+
 class HookedWorker(Worker):
     """Base class for workers that call a strategy's `StepHooks` around an ordinary training step.
 
@@ -49,9 +58,13 @@ class HookedWorker(Worker):
 
     Attributes:
         step_hooks: The strategy's callbacks.
+        microbatch_sizes: If the loop sets them, they replace the strategy's `num_microbatches`.
+        on_gradients: If the loop sets it, the step is timed, and this is called before it waits for other workers.
     """
 
     step_hooks: StepHooks
+    microbatch_sizes: Sequence[int] | None = None
+    on_gradients: Callable[[ComputedGradients], None] | None = None
     can_defer_reads = True
     _ctx: Context
     _optimizer: OptimizerStep
@@ -80,7 +93,9 @@ class HookedWorker(Worker):
         hooks = self.step_hooks
         optimizer = self._optimizer
 
+        load_begin = self._time()
         batch = self._take_batch(batches).to(self._ctx.device)
+        load_seconds = self._time() - load_begin
         optimizer.zero_grad()
 
         # A gossip strategy starts sending its weights here, so that the transfer overlaps with the computation.
@@ -89,9 +104,13 @@ class HookedWorker(Worker):
         # Communication can begin inside backward: DDP's `hooks.on_grad_ready` starts an all-reduce whenever a bucket
         # of gradients is complete. Under FSDP and the other layouts, the gradients come back reduced and normalized,
         # and the hooks do nothing unless a `replicate` strategy is given.
+        compute_begin = self._time()
         backward = self._forward_backward(batch)
         if backward is None:
             return StepResult(None, batch.num_samples)
+        if self.on_gradients is not None:
+            seconds = load_seconds + self._time() - compute_begin
+            self.on_gradients(ComputedGradients(samples=batch.num_samples, seconds=seconds, backward=backward))
         hooks.observe(backward.replica_loss)
 
         # DDP waits for its all-reduces here. From now on, `.grad` holds the gradient that this worker will apply.
@@ -152,6 +171,7 @@ class HookedWorker(Worker):
         optimizer.zero_grad()
         self.step_hooks.skip_step(clip_and_update)
         optimizer.advance_lr_schedule()
+        self._after_update()
         return has_updated
 
     @abstractmethod
@@ -163,6 +183,14 @@ class HookedWorker(Worker):
 
         Returns None to abandon the step, if forward reveals that another worker's previous loss was not finite.
         """
+
+    def discard_step(self) -> None:
+        """Forget a step that `RepeatStep` has interrupted."""
+        return
+
+    def _time(self) -> float:
+        """Return the time if the step is timed, and otherwise 0. Reading the clock waits for the GPU."""
+        return 0.0 if self.on_gradients is None else self._ctx.clock.now()
 
     def _take_batch(self, batches: Batches) -> Batch:
         return batches.take()

@@ -15,7 +15,7 @@ from torch import Tensor
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat import tree_map
-from geartrain.training.shares import shard_range
+from geartrain.training.shares import share_ranges, split_into_microbatches
 
 SplitFn = Callable[[Any, int, int], Any]
 """Function from a collated batch, `start` and `stop` to the batch of the samples in that range."""
@@ -129,8 +129,11 @@ class Batch:
                 f"a worker's {self.num_samples} sample(s) cannot be divided among {count} micro-batches; "
                 "give a larger batch, or fewer micro-batches"
             )
-        shards = (shard_range(self.num_samples, count, index) for index in range(count))
-        return [self.slice(shard.start, shard.stop) for shard in shards]
+        return self.split_into(split_into_microbatches(self.num_samples, count))
+
+    def split_into(self, sizes: Sequence[int]) -> list[Batch]:
+        """Return micro-batches of the given sizes, which add up to `num_samples`."""
+        return [self.slice(positions.start, positions.stop) for positions in share_ranges(sizes)]
 
 
 def check_can_slice(small: Batch, large: Batch) -> None:

@@ -123,6 +123,10 @@ class Task(CloudpickleMixin):
             global batch and takes its shard with this function, which also makes the micro-batches.
         autocast: Run `loss` and `metrics` under `torch.autocast` with this dtype. float16 uses loss scaling.
         sync_batch_norm: Compute batch norm statistics over all data-parallel ranks.
+        local_data: In an elastic job, each node has its own `train_data` and `eval_data`. A node then counts by the
+            size of its dataset instead of by its speed, and streams count equally.
+        coupled_loss: Whether a sample's loss depends on the others in its batch, as with in-batch negatives. An
+            elastic job then distributes whole micro-batches. Default: test the loss on a few samples.
         split_points: Names of the submodules that make up a sequential model, in execution order.
         lower_is_better: Names of further metrics for which lower values are better.
         name: The name in reports and checkpoints.
@@ -171,6 +175,8 @@ class Task(CloudpickleMixin):
     max_grad_norm: float | None = None
     autocast: torch.dtype | None = None
     sync_batch_norm: bool = False
+    local_data: bool = False
+    coupled_loss: bool | None = None
     lr_scale: float = 1.0
     _parts = _TaskConstructorArgs()
 
@@ -197,6 +203,8 @@ class Task(CloudpickleMixin):
         split_batch: SplitFn | None = None,
         autocast: torch.dtype | None = None,
         sync_batch_norm: bool = False,
+        local_data: bool = False,
+        coupled_loss: bool | None = None,
         split_points: Sequence[str] | None = None,
         lower_is_better: Collection[str] = (),
         name: str | None = None,
@@ -234,6 +242,8 @@ class Task(CloudpickleMixin):
             "max_grad_norm": max_grad_norm or self.max_grad_norm,
             "autocast": autocast or self.autocast,
             "sync_batch_norm": sync_batch_norm or self.sync_batch_norm,
+            "local_data": local_data or self.local_data,
+            "coupled_loss": self.coupled_loss if coupled_loss is None else coupled_loss,
             "lower_is_better": self.lower_is_better | set(lower_is_better),
         }
         if after_step is not None:  # otherwise a subclass may define it as a method
@@ -529,11 +539,16 @@ def sample_eval_batches(task: Task, num_samples: int, batch_size: int) -> list[B
 
 def evaluate_batches(task: Task, model: nn.Module, first: int = 0, stride: int = 1) -> list[BatchMetrics]:
     """Return the metrics of the evaluation batches number `first`, `first + stride`, and so on."""
+    return evaluate_selected_batches(task, model, lambda index: index % stride == first)
+
+
+def evaluate_selected_batches(task: Task, model: nn.Module, is_selected: Callable[[int], bool]) -> list[BatchMetrics]:
+    """Return the metrics of the evaluation batches whose index `is_selected`."""
     device = next(model.parameters()).device
     results: list[BatchMetrics] = []
     for index, batch in enumerate(task.eval_batches()):
         note_progress()
-        if index % stride == first:
+        if is_selected(index):
             with fork_rng(index):  # so that a random loss does not depend on which rank computes it
                 results.append(task.evaluate_batch(model, batch.to(device)))
     return results
@@ -631,6 +646,7 @@ _REQUIRED_ARGUMENT_RULES: dict[str, _ValidationRule] = {
     "lower_is_better": (_is_string_collection, "a list of metric names"),
     "shuffle": _BOOLEAN_ARGUMENT_RULE,
     "sync_batch_norm": _BOOLEAN_ARGUMENT_RULE,
+    "local_data": _BOOLEAN_ARGUMENT_RULE,
 }
 _OPTIONAL_ARGUMENT_RULES: dict[str, _ValidationRule] = {
     "metrics": (lambda v: _is_function_with_arity(v, 2), "a function (model, batch) -> {name: value}"),
@@ -638,6 +654,7 @@ _OPTIONAL_ARGUMENT_RULES: dict[str, _ValidationRule] = {
     "after_step": (lambda v: _is_function_with_arity(v, 2), "a function (model, step) that updates the model in place"),
     "ema_decay": (lambda v: isinstance(v, float) and 0 < v < 1, "a number between 0 and 1, such as 0.999"),
     "clients": (lambda v: type(v) is int and v >= 1, "an integer of 1 or more"),
+    "coupled_loss": _BOOLEAN_ARGUMENT_RULE,
     "collate_fn": (callable, "a function (list of samples) -> batch"),
     "split_batch": (lambda v: _is_function_with_arity(v, 3), "a function (batch, start, stop) -> batch"),
     "max_grad_norm": (lambda v: isinstance(v, int | float) and v is not True and v > 0, "a positive number, or None"),

@@ -50,6 +50,9 @@ class ShardedBatches(Batches):
         rank, num_workers: This worker's rank and the number of workers.
         batch: Global batch size, between `num_workers` and the number of samples.
         seed: Nonnegative seed for shuffling and for random transforms.
+
+    Attributes:
+        next_sample: The position in the local stream.
     """
 
     def __init__(self, source: DataSource, *, rank: int, num_workers: int, batch: int, seed: int) -> None:
@@ -67,7 +70,7 @@ class ShardedBatches(Batches):
         self._reader = self._make_reader()
         self._shard = shard_range(batch, num_workers, rank)
         self._next_batch = 0
-        self._next_sample = 0
+        self.next_sample = 0
         self._use_loader_workers = False
         self._prefetched: Iterator[Any] | None = None
         self._first_read: dict[str, Any] | None = None
@@ -100,6 +103,20 @@ class ShardedBatches(Batches):
         self._shard = range(start, start + sizes[self._rank])
         self._prefetched = None
 
+    def seek(self, index: int, shard: range) -> None:
+        """Make `take()` continue with global batch `index`, and return the positions `shard` of each batch."""
+        if index != self._next_batch or shard != self._shard:
+            self._prefetched = None
+        self._next_batch = index
+        self._shard = shard
+        if not shard and isinstance(self._reader, _IterableDatasetReader):
+            self._reader.pass_over(index)  # or a standby worker would have to catch up while the others wait
+
+    @property
+    def is_sharded_stream(self) -> bool:
+        """Whether each worker reads a part of a stream that the others do not open."""
+        return isinstance(self._reader, _IterableDatasetReader) and self._reader.split.num_shards > 1
+
     def split_stream_for(self, num_workers: int) -> None:
         """Give the global batches that `num_workers` workers get from a stream. Call before any batch."""
         if self.source.size is None:
@@ -128,10 +145,10 @@ class ShardedBatches(Batches):
         elif num_samples < 1:
             raise TaskError(f"a local batch needs at least one sample, got {num_samples}")
         else:
-            positions = range(self._next_sample, self._next_sample + num_samples)
+            positions = range(self.next_sample, self.next_sample + num_samples)
             data = self._load_local_samples(self._rank, self._num_workers, positions)
             read = {"rank": self._rank, "workers": self._num_workers, "start": positions.start, "stop": positions.stop}
-            self._next_sample = positions.stop
+            self.next_sample = positions.stop
         if isinstance(self._reader, _IterableDatasetReader):
             self._add_notes(self._reader.notes)
         elif self._first_read is None:
@@ -196,7 +213,7 @@ class ShardedBatches(Batches):
         return loaded.data
 
     def state_dict(self) -> dict[str, Any]:
-        state = {"next_batch": self._next_batch, "next_sample": self._next_sample, **self._sampling_config()}
+        state = {"next_batch": self._next_batch, "next_sample": self.next_sample, **self._sampling_config()}
         if isinstance(self._reader, _IterableDatasetReader):
             state["stream"] = self._reader.state_dict(self._next_batch)
         else:
@@ -222,7 +239,7 @@ class ShardedBatches(Batches):
             raise TaskError(f"the saved data position is from another run: {'; '.join(mismatches)}")
         self._next_batch = state["next_batch"]
         self._prefetched = None
-        self._next_sample = state["next_sample"] * state.get("num_workers", 1) // self._num_workers
+        self.next_sample = state["next_sample"] * state.get("num_workers", 1) // self._num_workers
         if isinstance(self._reader, _IterableDatasetReader) and "stream" in state:
             streams = [state["stream"]]
             if state["stream"]["split"]["num_shards"] > 1:
@@ -433,6 +450,10 @@ class _IterableDatasetReader(BatchReader):
     def read_global_batch_shard(self, index: int, shard: range) -> Any:
         # A loader process cannot be asked for its position later, so it sends one with every batch.
         return self._source.collate(self._read_samples(index, shard, record=self._in_loader_process))
+
+    def pass_over(self, index: int) -> None:
+        """Read up to global batch `index`, without collating it."""
+        self._read_samples(index, range(self._batch), record=False)
 
     def _read_samples(self, index: int, positions: range, *, record: bool) -> list[Any]:
         samples = []

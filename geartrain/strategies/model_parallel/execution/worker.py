@@ -294,7 +294,10 @@ class ParallelWorker(HookedWorker):
         """Compute the gradients, and reduce them over all ranks that the `replicate` strategy does not synchronize."""
         self.model = self._analysis.model  # `gather_full_model` may have replaced it
         self._losses = []
-        self._run_microbatches(batch.split(self._layout.num_microbatches))
+        if self.microbatch_sizes is None:
+            self._run_microbatches(batch.split(self._layout.num_microbatches))
+        else:
+            self._run_microbatches(batch.split_into(self.microbatch_sizes))
         used_parameters = self._sharded.finish_gradient_reduction()
         # Each pipeline stage has computed only its own part of a tied parameter's gradient.
         for group, parameters in self._tied_parameters:

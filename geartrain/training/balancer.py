@@ -1,0 +1,114 @@
+"""Keeps the shares of a fixed set of workers in proportion to their measured speeds, as `auto` requests."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from geartrain.training.checkpoint.barrier import CheckpointBarrier
+from geartrain.training.core.context import Context
+from geartrain.training.core.task_worker import TaskWorker
+from geartrain.training.core.training_step import ComputedGradients
+from geartrain.training.core.worker import Worker
+from geartrain.training.shares import Capacity, SpeedMeter, divide, split_global_batch, split_into_microbatches
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.dry_run import has_batch_norm
+from geartrain.training.task.sharded_batches import ShardedBatches
+from geartrain.training.task.splitting import can_accumulate, has_coupled_loss
+
+if TYPE_CHECKING:
+    from geartrain.training.trainer import Trainer
+
+_TIMED_STEPS = 5
+"""Only this many steps before each division are timed, because reading the clock waits for the GPU."""
+
+_MIN_INTERVAL_STEPS = 10
+_MIN_INTERVAL_SECONDS = 5.0  # on a real clock, where the workers' meeting takes time
+
+_MIN_SPEEDUP = 1.15
+"""Equal workers must keep their shares despite noise, so that their runs stay reproducible."""
+
+
+class Balancer:
+    """Divides the batch anew from time to time. All workers call `begin_step` before every step.
+
+    No worker stands by, since the collectives of a fixed cluster need all of them.
+
+    Attributes:
+        shares: The current samples per step of each worker.
+        num_changes: How often they have changed.
+    """
+
+    def __init__(
+        self, trainer: Trainer, ctx: Context, worker: TaskWorker, batches: Batches, shares: Sequence[int] | None
+    ) -> None:
+        self._ctx = ctx
+        self._worker = worker
+        self._batches = batches
+        self._batch = trainer.batch
+        self._period = trainer.strategy.steps_per_period
+        self._barrier = CheckpointBarrier(ctx)
+        self._meter = SpeedMeter()
+        self._next_division: int | None = None
+        even_shares = split_global_batch(trainer.batch, range(ctx.num_workers))
+        self.shares = list(shares or even_shares)
+        self.num_changes = 0
+        # Only the first share is known to fit in memory.
+        self._microbatch_size = math.ceil(self.shares[ctx.rank] / (trainer.strategy.num_microbatches or 1))
+
+    def begin_step(self, step: int) -> None:
+        """Set this worker's share of `step`."""
+        if self._next_division is None:
+            self._next_division = self._end_of_period(step + _MIN_INTERVAL_STEPS)
+        if step == self._next_division:
+            interval = self._divide(step)
+            self._next_division = self._end_of_period(step + interval)
+        is_timed = step >= self._next_division - _TIMED_STEPS
+        self._worker.on_gradients = self._record if is_timed else None
+
+    def _end_of_period(self, step: int) -> int:
+        return math.ceil(step / self._period) * self._period
+
+    def _record(self, computed: ComputedGradients) -> None:
+        self._meter.add(computed.samples, computed.seconds)
+
+    def _divide(self, step: int) -> int:
+        """Agree on new shares, and return the number of steps for which they hold."""
+        self._worker.pause()
+        speeds = self._barrier.arrive_and_wait("speeds measured", step, self._meter.speed)
+        self._meter = SpeedMeter()
+        capacities = [Capacity(speed=speeds.get(rank)) for rank in range(self._ctx.num_workers)]
+        shares = divide(self._batch, capacities, previous=self.shares, min_speedup=_MIN_SPEEDUP, allow_standby=False)
+        if shares != self.shares:
+            self.shares = shares
+            self.num_changes += 1
+            self._batches.set_local_batch_sizes(shares)
+            own_share = shares[self._ctx.rank]
+            count = math.ceil(own_share / self._microbatch_size)
+            self._worker.microbatch_sizes = split_into_microbatches(own_share, count)
+
+        if self._ctx.control_plane.has_virtual_clock:
+            return _MIN_INTERVAL_STEPS
+        steps_per_second = sum(capacity.speed or 0.0 for capacity in capacities) / self._batch
+        return max(_MIN_INTERVAL_STEPS, math.ceil(_MIN_INTERVAL_SECONDS * steps_per_second))
+
+
+def create_balancer(
+    trainer: Trainer, ctx: Context, worker: Worker, batches: Batches, shares: Sequence[int] | None
+) -> Balancer | None:
+    """Return a balancer if the run asks for one, and other shares would not change what it learns."""
+    strategy = trainer.strategy
+    if not trainer.adapts_shares or ctx.num_workers == 1 or ctx.members_can_change or ctx.uses_meta_tensors:
+        return None
+    if not isinstance(worker, TaskWorker) or not strategy.can_skip_steps or strategy.requirements.dynamic_batch_size:
+        return None
+    if not isinstance(batches, ShardedBatches) or batches.source.has_clients or batches.is_sharded_stream:
+        return None
+    if has_batch_norm(worker.model):
+        return None
+    can_rebalance = can_accumulate(trainer.task) and not has_coupled_loss(trainer.task, worker.model)
+    votes = CheckpointBarrier(ctx).arrive_and_wait("loss tested", 0, can_rebalance)
+    if not all(votes.values()):
+        return None
+    return Balancer(trainer, ctx, worker, batches, shares)
