@@ -173,10 +173,10 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
         with report_user_errors():
             warnings = validate_task(
                 task,
-                run.batch,
+                _batch_to_validate(run, options),
                 options.seed,
-                splits_batch=run.workers > 1,
-                has_microbatches=run.strategy.may_use_microbatches(run.workers),
+                splits_batch=run.workers > 1 or options.join is not None,
+                has_microbatches=run.strategy.may_use_microbatches(run.workers) or options.micro_batch is not None,
             )
             strategy_notes = run.strategy.warnings_for_task(task)
             if options.keep_best is not None:
@@ -195,6 +195,14 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             checked = launch.on_rank_zero(lambda: _with_preflight_findings(given_task, run, options, startup))
             startup = replace(checked, checkpoint=startup.checkpoint)  # each node has its own checkpoint
         yield run, options, replace(startup, disks=disks).with_notes(*strategy_notes)
+
+
+def _batch_to_validate(run: BaseRun, options: RunOptions) -> int:
+    """Return the global batch size, or the size of a node's local dataset if that is smaller."""
+    task = run.training_task()
+    if options.join is not None and task.local_data:
+        return min(run.batch, task.num_train_samples() or run.batch)
+    return run.batch
 
 
 def _needs_preflight_check(task: Task, strategy: Strategy) -> bool:

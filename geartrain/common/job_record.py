@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeInt, PositiveInt
+from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeInt, PositiveFloat, PositiveInt
 
 from geartrain.common.recipe import Recipe
 
@@ -37,6 +37,7 @@ class JobSpec(Message):
         name: A label for the user, which is not compared.
         recipe: A description or checksum of each thing that must be equal on all nodes, by its name.
         batch: The global batch size, or None if each node loads its own batches.
+        microbatch: If the loss couples its samples, the size of which shares are multiples. It is not compared.
         steps: The length of the job, or None if only the loop knows it.
         steps_per_epoch: For showing progress, if it is known. It is not compared.
         repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
@@ -46,6 +47,7 @@ class JobSpec(Message):
     strategy: str
     recipe: Recipe = {}
     batch: PositiveInt | None = None
+    microbatch: PositiveInt | None = None
     steps: NonNegativeInt | None = None
     steps_per_epoch: float | None = None
     repeats_steps: bool = False
@@ -105,6 +107,9 @@ class Report(Message):
     Attributes:
         samples, compute_seconds: What it has processed since the last commit, and the time for that without waiting.
         loss_sum, loss_denominator: Their quotient is its mean loss over those samples.
+        losses: The number of completed steps, the loss sum and the denominator, for some or all of those steps.
+        job_samples: The samples in the global batches of those steps, or 0 if it does not know them.
+        speed: See `Member`. None keeps the previous value.
         max_share: The most samples of a global batch that it can take, if there is a limit.
         is_finite: Whether its own contribution was finite.
         projections: Random projections of the state that should be equal on all nodes.
@@ -115,6 +120,9 @@ class Report(Message):
     compute_seconds: float = 0.0
     loss_sum: float = 0.0
     loss_denominator: float = 0.0
+    losses: tuple[tuple[PositiveInt, float, PositiveFloat], ...] = ()
+    job_samples: NonNegativeInt = 0
+    speed: PositiveFloat | None = None
     max_share: NonNegativeInt | None = None
     is_finite: bool = True
     projections: tuple[float, ...] = ()
@@ -130,6 +138,7 @@ class Member(Message):
         shards: The shard of the model that each of its workers holds.
         speed: Samples per second of compute, or None until it is measured.
         max_share: See `Report`.
+        min_share, local_samples: See `Capacity`.
         start, stop: Its range of each global batch. If that is empty, it stands by and only follows the exchanges.
         strikes: The number of consecutive rounds in which its contribution was rejected.
         is_muted: Whether it must give its contribution to this round a weight of zero.
@@ -142,6 +151,8 @@ class Member(Message):
     shards: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
     speed: float | None = None
     max_share: NonNegativeInt | None = None
+    min_share: PositiveInt = 1
+    local_samples: PositiveInt | None = None
     start: NonNegativeInt = 0
     stop: NonNegativeInt = 0
     strikes: NonNegativeInt = 0
@@ -190,8 +201,10 @@ class JobRecord(Message):
         is_finished: Whether `state` is the final model.
         failure: Why all members must save and stop, if they must.
         time: The Unix time of the last commit.
+        step_seconds, throughput: Wall time per step and samples per second, smoothed over the recent commits.
         loss: The mean loss of the last commit that had samples.
-        samples, dropped_samples: The samples that were committed so far, and those that were lost.
+        samples, dropped_samples: The samples that were committed so far, and those that were lost or rejected.
+            With a delay, the second may be off by a few steps for one round, and so be negative.
         events: The most recent ones, oldest first.
     """
 
@@ -210,9 +223,11 @@ class JobRecord(Message):
     is_finished: bool = False
     failure: str | None = None
     time: float = 0.0
+    step_seconds: float | None = None
+    throughput: float | None = None
     loss: float | None = None
     samples: NonNegativeInt = 0
-    dropped_samples: NonNegativeInt = 0
+    dropped_samples: int = 0
     events: tuple[Event, ...] = ()
 
     def member(self, node_id: str) -> Member | None:

@@ -176,6 +176,7 @@ def line_chart(
     winners: Sequence[tuple[float, float]] = (),
     winner_label: str = "best strategy",
     winner_changes: Sequence[tuple[float, float]] = (),
+    events: Sequence[tuple[float, str]] = (),
 ) -> alt.LayerChart:
     """Return a line chart with a legend, and a shaded band for each series that has one.
 
@@ -183,6 +184,7 @@ def line_chart(
         target: The height of a dashed line.
         winners, winner_label: Points to draw a ring around, and what the legend calls them.
         winner_changes: Ranges of x to shade.
+        events: Positions on the x axis to mark with a vertical line, and their labels.
     """
     points = []
     markers = []
@@ -247,6 +249,8 @@ def line_chart(
     layers = []
     if winner_changes:
         layers.append(_winner_change_layer(winner_changes, shared["x"]))
+    if events:
+        layers += _event_layers(events, shared["x"])
     if bands:
         area = {"type": "area", "fillOpacity": 0.2, **clip}
         layers.append(_single_mark_chart(bands, area, y2={"field": "y2"}, detail={"field": "line"}, **shared))
@@ -279,6 +283,16 @@ def _target_layers(target: float, text: str, y: Mapping[str, Any]) -> list[alt.C
     # Curves start far from the target, so the left end of its line is free.
     label = {"type": "text", "align": "left", "baseline": "bottom", "x": 4, "dy": -2}
     return [_single_mark_chart(rows, rule, y=y), _single_mark_chart(rows, label, y=y, text={"field": "label"})]
+
+
+def _event_layers(events: Sequence[tuple[float, str]], x: Mapping[str, Any]) -> list[alt.Chart]:
+    rows = [{"x": position, "label": text, "tooltip": text} for position, text in events]
+    rule = {"type": "rule", "color": COLORS["muted"], "strokeDash": [2, 3]}
+    layers = [_single_mark_chart(rows, rule, x=x)]
+    if len(events) <= _MAX_MARKERS:  # more labels would overlap
+        label = {"type": "text", "align": "left", "baseline": "bottom", "angle": 90, "y": 4, "dy": -2, "limit": 190}
+        layers.append(_single_mark_chart(rows, label, x=x, text={"field": "label"}))
+    return layers
 
 
 def _winner_change_layer(ranges: Sequence[tuple[float, float]], x: Mapping[str, Any]) -> alt.Chart:

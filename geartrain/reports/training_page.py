@@ -1,6 +1,6 @@
 """The HTML page and the figures of a single training run."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from geartrain.reports import charts
 from geartrain.reports.rendering import render_template
@@ -22,7 +22,8 @@ def training_figures(result: RunResult) -> list[FigureView]:
     for step, metrics in result.quality.evaluations.items():
         for name, value in metrics.items():
             curves.setdefault(f"evaluation {name}", {})[step] = value
-    figures = [_learning_curve_figure(name, values) for name, values in curves.items() if values]
+    events = _job_events(result)
+    figures = [_learning_curve_figure(name, values, events) for name, values in curves.items() if values]
     return figures + strategy_metric_figures(result)
 
 
@@ -31,9 +32,20 @@ def strategy_metric_figures(result: RunResult) -> list[FigureView]:
     return [_learning_curve_figure(name, values) for name, values in result.quality.strategy_metrics.items() if values]
 
 
-def _learning_curve_figure(name: str, values_by_step: Mapping[int, float]) -> FigureView:
+def _job_events(result: RunResult) -> list[tuple[float, str]]:
+    """Return one label for each step after which the nodes of an elastic job changed."""
+    labels: dict[int, list[str]] = {}
+    for event in result.nodes.job_events:
+        if event["step"] > 0:
+            labels.setdefault(event["step"], []).append(f"{event['name']} {event['kind']}")
+    return [(float(step), ", ".join(texts)) for step, texts in labels.items()]
+
+
+def _learning_curve_figure(
+    name: str, values_by_step: Mapping[int, float], events: Sequence[tuple[float, str]] = ()
+) -> FigureView:
     points = [(float(step), value) for step, value in values_by_step.items()]
     stride = 1 + len(points) // _MAX_CURVE_POINTS
     series = charts.LineSeries(name=name, points=points[::stride], color=0, markers=len(points) < _MAX_MARKED_POINTS)
-    chart = charts.line_chart([series], charts.ChartAxis(title="step"), charts.ChartAxis(title=name))
+    chart = charts.line_chart([series], charts.ChartAxis(title="step"), charts.ChartAxis(title=name), events=events)
     return FigureView(name.capitalize(), "", chart)

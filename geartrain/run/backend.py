@@ -42,6 +42,7 @@ class Resolution:
         strategy: The strategy with all automatic options resolved.
         speeds: The speed of each node, to which its share of the batch is proportional. None for an even split.
         measures_speeds: Whether the workers measure those speeds when they start.
+        adapts_shares: See `Trainer`.
         saves_speeds: Whether checkpoints keep `speeds`, so that a resumed run splits its batches in the same way.
         choice: What `auto` has chosen and why, as lines of text by label. Empty for other strategies.
         notes: What the user should know about these decisions.
@@ -50,6 +51,7 @@ class Resolution:
     strategy: Strategy
     speeds: tuple[float, ...] | None = None
     measures_speeds: bool = False
+    adapts_shares: bool = False
     saves_speeds: bool = False
     choice: dict[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()

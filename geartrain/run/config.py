@@ -71,7 +71,8 @@ class DistributionOptions:
         None,
         "Give every worker an equal share of the batch, or one in proportion to its speed. Default: as the cluster "
         "file says, else equal.",
-        details='It is "equal" or "speed". Real workers measure their speeds when they start or resume.',
+        details='It is "equal" or "speed". Real workers measure their speeds when they start or resume. '
+        "In an elastic job it applies within the node; the nodes' shares always follow their speeds.",
         metavar="equal|speed",
     )
     engine: str = _option("real", "real, or simulated or emulated with `cluster`.", metavar="NAME")
@@ -146,6 +147,12 @@ class TrainingOptions:
         "Join an elastic job as one node: the invite from `geartrain serve`, or its path. Default: $GEARTRAIN_JOIN.",
         details="`workers` and `out` are then those of this node.",
         metavar="INVITE",
+    )
+    micro_batch: int | None = _option(
+        None,
+        "In an elastic job, the most samples per forward pass on this node. Default: as if it trained alone.",
+        details="A larger share is accumulated.",
+        minimum=1,
     )
 
     callbacks: CallbackLike | Sequence[CallbackLike] = _option(

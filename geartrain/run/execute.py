@@ -367,6 +367,13 @@ def with_worker_result(result: RunResult, worker: WorkerResult) -> RunResult:
     result = result.with_quality(metrics=worker.metrics, evaluations=evaluations)
     result = result.replace(notes=(*result.notes, *worker.notes))
     result = result.with_warnings(worker.warnings)
+    if worker.job_losses:
+        first = min(worker.job_losses)  # the job may continue a run that was not elastic
+        earlier = {step: loss for step, loss in result.quality.losses.items() if step < first}
+        result = result.with_quality(losses=earlier | worker.job_losses)
+        events = [{"step": event.step, "kind": event.kind, "name": event.name} for event in worker.job_events]
+        result = result.with_nodes(job_events=events)
+        result = result.replace(steps=max(result.steps, *worker.job_losses))
     reached = worker.reached
     if reached is None:
         return result

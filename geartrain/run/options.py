@@ -210,25 +210,17 @@ class RunOptions(TrainingOptions):
             raise argument_type_error("join", self.join, "an invite or its path")
         if run.engine != "real":
             raise ConfigurationError("{} applies only to {}", Option("join"), Option("engine", "real"))
-        if self.epochs is not None:
+        if self.epochs is not None and run.task is not None and run.task.local_data:
             raise ConfigurationError(
-                "with {}, the length of an epoch depends on how many nodes there are; give {} instead of {}",
+                "with {} and local data, an epoch depends on which nodes are present; give {} instead of {}",
                 Option("join"),
                 Option("steps"),
                 Option("epochs"),
             )
-        if run.splits_by_speed:
-            raise ConfigurationError(
-                "with {}, each node has its own batch, so {} has none to split between them\n"
-                "  give {}, and a slow node less {}; or end each period by time, as in\n"
-                "  local_sgd:period=50,period_seconds=10",
-                Option("join"),
-                Option("batch_split", "speed"),
-                Option("batch_split", "equal"),
-                Option("batch"),
-            )
         if run.task is not None:
             check_can_join(run.strategy, run.task, run.workers)
+        if self.micro_batch is not None:
+            self._check_integer("micro_batch")
         Invite.load(self.join)
 
     def check(self, run: BaseRun) -> None:
@@ -249,6 +241,12 @@ class RunOptions(TrainingOptions):
             self.check_checkpoints_by_steps()
         if self.join is not None:
             self._check_join(run)
+        elif self.micro_batch is not None:
+            raise ConfigurationError(
+                "{} applies only to {}; with fixed shares, give the strategy num_microbatches",
+                Option("micro_batch"),
+                Option("join"),
+            )
         if self.compile and run.engine != "real":
             raise ConfigurationError("{} applies only to {}", Option("compile", True), Option("engine", "real"))
 

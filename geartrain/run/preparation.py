@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from dataclasses import dataclass, fields, is_dataclass, replace
 
 from geartrain.common.errors import ConfigurationError
@@ -80,7 +79,7 @@ def prepare(
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    elastic = _elastic_config(options, startup)
+    elastic = _elastic_config(options)
     resolution = backend.resolve(task, startup.checkpoint, elastic)
     strategy = resolution.strategy
     if checkpoints is not None and resolution.saves_speeds:
@@ -94,6 +93,10 @@ def prepare(
         if num_samples is None:
             raise ConfigurationError(
                 "ReduceLROnPlateau needs {}, since a stream has no epochs", Option("evaluate_every")
+            )
+        if elastic is not None and task.local_data:
+            raise ConfigurationError(
+                "ReduceLROnPlateau needs {}, since a job with local data has no epochs", Option("evaluate_every")
             )
         options = replace(options, evaluate_every=max(1, num_samples // run.batch))
 
@@ -112,6 +115,7 @@ def prepare(
         plateau_mode=mode,
         worker_speeds=resolution.speeds,
         measures_speeds=resolution.measures_speeds,
+        adapts_shares=resolution.adapts_shares,
         num_clients=0 if startup.checkpoint is None else _saved_clients(startup.checkpoint, task),
         elastic=elastic,
     )
@@ -123,7 +127,7 @@ def prepare(
 
     notes = list(task.notes)
     if options.join is not None:
-        notes.append("workers, batch size, loss and timing cover this node only")
+        notes.append("workers, waiting time and traffic cover this node only")
     notes += resolution.notes
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
         notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
@@ -138,15 +142,13 @@ def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
     return int(read_state(start.state_folder(0))["batches"].get("clients", 0))
 
 
-def _elastic_config(options: RunOptions, startup: Startup) -> ElasticConfig | None:
-    """Return how to join the elastic job, if there is one. A node draws its data order once, and keeps it on resume."""
+def _elastic_config(options: RunOptions) -> ElasticConfig | None:
+    """Return how to join the elastic job, if there is one."""
     if options.join is None:
         return None
-    if startup.checkpoint is None:
-        seed = current_launch().on_rank_zero(lambda: secrets.randbits(31))
-    else:
-        seed = startup.checkpoint.run["data order"]
-    return ElasticConfig(invite=str(options.join), timeout=parse_timeout(options.timeout), seed=seed)
+    return ElasticConfig(
+        invite=str(options.join), timeout=parse_timeout(options.timeout), micro_batch=options.micro_batch
+    )
 
 
 def _checkpoint_label(run: BaseRun) -> str:

@@ -39,6 +39,8 @@ class StepMetrics:
         mfu: Model FLOPs utilization, from 0 to 1. Needs a known GPU, and a traceable model with batches of one shape.
         peak_memory: Most bytes that any worker has held so far: allocated on its GPU, or resident if it is a CPU
             process. None in a simulated run.
+        num_nodes: The current members of an elastic job, or None in another run. `loss` and the throughputs then cover
+            all of them. With local steps, `loss` is that of the last exchange.
         evaluation: The task's metrics, if the model was evaluated after this step.
         strategy_metrics: The strategy's own values, such as AdaScale's "gain", as means over the workers.
     """
@@ -52,6 +54,7 @@ class StepMetrics:
     tokens_per_second: float | None = None
     mfu: float | None = None
     peak_memory: int | None = None
+    num_nodes: int | None = None
     evaluation: Mapping[str, float] | None = None
     strategy_metrics: Mapping[str, float] = field(default_factory=dict)
 

@@ -10,26 +10,30 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
-from geartrain.common.job_record import JobSpec
+from geartrain.common.job_record import JobRecord, JobSpec, Report
 from geartrain.common.options import Option
-from geartrain.training.core.elastic import ElasticLoop, ElasticNode, unsupported_strategy_error
+from geartrain.training.core.elastic import Assignment, ElasticLoop, ElasticNode, unsupported_strategy_error
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.parameter_guard import ParameterGuard
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.training_step import HookedWorker
+from geartrain.training.job_history import JobHistory
 from geartrain.training.moving_average import MovingAverage
-from geartrain.training.task.definition import Task, data_sources, plateau_mode
+from geartrain.training.reporting import StepReporter
+from geartrain.training.step_reports import StepReports
+from geartrain.training.task.definition import Task, data_sources
+from geartrain.training.task.job_batches import JobBatches
 
 _AVERAGE_PREFIX = "moving average of "
 
 
 @dataclass(frozen=True, kw_only=True)
 class ElasticConfig:
-    """The arguments of `Context.join_job`."""
+    """The arguments of `Context.join_job`, and the most samples in a forward pass of one of this node's workers."""
 
     invite: str = field(repr=False)
     timeout: float
-    seed: int
+    micro_batch: int | None = None
 
 
 def check_can_join(strategy: Strategy, task: Task, num_workers: int) -> None:
@@ -39,17 +43,17 @@ def check_can_join(strategy: Strategy, task: Task, num_workers: int) -> None:
     join = Option("join")
     if task.sync_batch_norm:
         raise ConfigurationError("sync_batch_norm needs all nodes in every layer; leave out it or {}", join)
-    if plateau_mode(task) is not None:
-        raise ConfigurationError(
-            "with {}, each node evaluates by itself, so ReduceLROnPlateau could give them different learning rates\n"
-            "  use a schedule that follows the steps",
-            join,
-        )
     source = data_sources(task).get("train_data")
     if source is not None and source.has_clients:
         raise ConfigurationError(
             "clients are divided among a fixed number of workers, which a job with {} does not have\n"
-            "  give each node its own train_data, without clients or a partition",
+            "  give each node its own train_data, and Task(local_data=True) instead of clients or a partition",
+            join,
+        )
+    if source is not None and source.is_shard and not task.local_data:
+        raise ConfigurationError(
+            "each process has built another stream as train_data, but a job with {} divides one stream\n"
+            "  give all of them the whole stream, or declare Task(local_data=True)",
             join,
         )
 
@@ -64,7 +68,11 @@ def describe_rounds(rounds_by_num_nodes: Mapping[int, int]) -> str:
 
 
 class ElasticTaskLoop(ElasticLoop):
-    """Adds the schedule, the moving average and what `after_step` has set to the state of a `ElasticLoop`."""
+    """Reports the steps of the built-in loop, and adds the rest of its state to that of an `ElasticLoop`.
+
+    Attributes:
+        history: The losses and events of the whole job.
+    """
 
     def __init__(
         self,
@@ -73,12 +81,36 @@ class ElasticTaskLoop(ElasticLoop):
         guard: ParameterGuard,
         average: MovingAverage,
         spec: JobSpec,
+        *,
+        batches: JobBatches,
+        reports: StepReports,
+        reporter: StepReporter,
     ) -> None:
         super().__init__(worker.model, [worker.optimizer_step.optimizer], spec)
         self._worker = worker
         self._guard = guard
         self._average = average
+        self._reporter = reporter
         self.node = node
+        self.batches = batches
+        self.reports = reports
+        self.history = JobHistory()
+        self.local_samples = batches.local_samples
+
+    def round_weight(self, assignment: Assignment) -> float:
+        record = self.node.record
+        if self.local_samples is None or record is None or not record.members or not assignment.fraction:
+            return 1.0  # the weight of a batch is already its part of the global batch
+        # A share is a whole number of samples, but local data must count exactly by its size.
+        total = sum(member.local_samples or 0 for member in record.members)
+        return self.local_samples / total / assignment.fraction
+
+    def report(self) -> Report:
+        return self.reports.report()
+
+    def on_commit(self, record: JobRecord) -> None:
+        self.reports.clear()
+        self.history.add_commit(record)
 
     def begin(self, first_step: int) -> None:
         """Call once the checkpoint, if any, is loaded."""
@@ -126,10 +158,21 @@ class ElasticTaskLoop(ElasticLoop):
         super().load_tensors(values)
 
     def state_dict(self) -> dict[str, Any]:
-        schedule = self._worker.optimizer_step.schedule_state_dict()
-        return {**super().state_dict(), "schedule": schedule, "guard": self._guard.state_dict()}
+        return {
+            **super().state_dict(),
+            "schedule": self._worker.optimizer_step.schedule_state_dict(),
+            "guard": self._guard.state_dict(),
+            "history": self.history.state_dict(),
+            "evaluations": list(self._reporter.monitor.evaluations.items()),
+            "stream": self.batches.state_dict() if self.batches.is_shared_stream else None,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
         self._worker.optimizer_step.load_schedule_state_dict(state["schedule"])
         self._guard.load_state_dict(state["guard"])
+        self.reports.clear()
+        self.history.load_state_dict(state["history"])
+        self._reporter.catch_up(self.history.losses, dict(state["evaluations"]))
+        if state["stream"] is not None:
+            self.batches.load_state_dict(state["stream"])

@@ -10,15 +10,19 @@ from geartrain.common.compute_accounting import force_op_timing, untimed
 from geartrain.common.errors import TaskError
 from geartrain.training.checkpoint.final_model import write_unsharded_weights
 from geartrain.training.core.context import Context
+from geartrain.training.core.elastic import ElasticNode
 from geartrain.training.core.protocols import (
     EvaluatesAcrossWorkers,
 )
+from geartrain.training.core.training_step import HookedWorker
 from geartrain.training.core.worker import Worker
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.job_evaluation import JobEvaluation
 from geartrain.training.loop_clock import LoopClock
 from geartrain.training.plateau import PlateauSchedule
 from geartrain.training.reporting import StepReporter
 from geartrain.training.run_model import RunModel
+from geartrain.training.task.definition import evaluates_by_batches
 from geartrain.training.task.evaluation import evaluate_metrics, with_loss
 
 if TYPE_CHECKING:
@@ -59,7 +63,36 @@ class Evaluator:
         Outside simulation, the other workers pause too, so that waiting for it does not inflate their step times.
         """
         with self._clock.evaluating():
-            self._evaluate(step)
+            if self._ctx.elastic is None:
+                self._evaluate(step)
+            else:
+                self._evaluate_job(self._ctx.elastic, step)
+
+    def _evaluate_job(self, node: ElasticNode, step: int) -> None:
+        """Evaluate together with the other nodes. A node that has dropped out gets the result when it catches up."""
+        worker = self._worker
+        task = self._trainer.task
+        worker.pause()
+        worker.apply_pending_updates()
+        assert isinstance(worker, HookedWorker), "only those can join"
+        hooks = worker.step_hooks
+        replicas_differ = not hooks.has_equal_replicas
+        if not hooks.sums_gradients and (worker.averaged_weights or worker.eval_mode_weights()):
+            replicas_differ = True  # each node's moving average follows its own local steps
+        if not self._run_model.average_over_nodes(node, with_parameters=replicas_differ):
+            return
+        self._run_model.prepare_evaluation()
+
+        is_divisible = evaluates_by_batches(task) and worker.holds_whole_model
+        evaluation = JobEvaluation(node, task, self._compute_metrics, is_divisible=is_divisible)
+        if self._ctx.rank == 0:
+            with self._run_model.evaluation_model() as model:
+                metrics = evaluation.run(model)
+        else:
+            metrics = evaluation.run(None)
+        if metrics is not None:
+            self._monitor.record_evaluation(step, None, self._clock.evaluation_time(), metrics)
+            self._step_plateau_schedule(step, metrics)
 
     def _evaluate(self, step: int) -> None:
         if self._clock.is_real or self._plateau:
@@ -84,6 +117,9 @@ class Evaluator:
                 if crossing is not None and self._monitor.reached is None:
                     self._save_target_weights(model)
             self._reporter.post_evaluation(step, metrics, crossing, timestamp)
+        self._step_plateau_schedule(step, metrics)
+
+    def _step_plateau_schedule(self, step: int, metrics: dict[str, float] | None) -> None:
         # An extra evaluation of the last step must not count, since the run may be continued from there.
         if self._plateau and self._targets.evaluates_after(step + 1, self._trainer.strategy.steps_per_period):
             self._plateau.step(step + 1, metrics)

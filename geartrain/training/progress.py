@@ -60,6 +60,8 @@ class TrainingProgress(Callback):
             parts.append(f"{format_throughput(metrics.tokens_per_second)} tokens/s")
         elif metrics.samples_per_second is not None:
             parts.append(f"{format_throughput(metrics.samples_per_second)} samples/s")
+        if metrics.num_nodes is not None:
+            parts.append(f"{metrics.num_nodes} node(s)")
         if self._bar is not None:
             self._bar.update(self._row, description=self._prefix + "  ".join(parts))
         if metrics.mfu is not None:

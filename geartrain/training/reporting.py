@@ -68,6 +68,7 @@ class StepReporter:
     Attributes:
         monitor: The state of the targets and the evaluations.
         agreement: Decides when requests take effect. `start` opens it, and the caller must close it.
+        to_job_metrics: See `WorkSource.job_metrics`.
     """
 
     def __init__(self, config: Trainer, ctx: Context, worker: Worker) -> None:
@@ -77,9 +78,11 @@ class StepReporter:
         self._targets = config.targets or StoppingTargets()
         self.monitor = EarlyStoppingMonitor()
         self.agreement = StepAgreement()
+        self.to_job_metrics: Callable[[StepMetrics], StepMetrics] = lambda metrics: metrics
         self._lost_workers: set[int] = set()
         self._leader = 0
         self._first_step = 0
+        self._completed_steps = 0
         self._callbacks = CallbackList(config.callbacks)
         self._log_every = config.log_every if config.callbacks else 0
         self._meter = StepMeter(ctx, worker)
@@ -130,6 +133,7 @@ class StepReporter:
 
     def start(self, first_step: int) -> None:
         self._first_step = first_step
+        self._completed_steps = first_step
         self.agreement = self._open_agreement()
         if self._targets.can_stop_early and self.monitor.reached is not None:  # resumed just before the stop
             self.agreement.post(StepRequest("target", first_step + 1))
@@ -146,6 +150,21 @@ class StepReporter:
             return VirtualTimeAgreement(self._ctx, self._first_step)
         return RealTimeAgreement(self._ctx, self._first_step, interval)
 
+    def catch_up(self, losses: Mapping[int, float], evaluations: Mapping[int, dict[str, float]]) -> None:
+        """Log what an elastic job has done without this node, so that trackers and early stopping know all of it.
+
+        Args:
+            losses, evaluations: The job's, by the number of completed steps and by the index of the step.
+        """
+        missed = {step for step in evaluations if step not in self.monitor.evaluations}
+        missed.update(steps - 1 for steps in losses if steps > self._completed_steps and self.logs(steps - 1))
+        self.monitor.evaluations = dict(evaluations)
+        for step in sorted(missed):
+            self._completed_steps = max(self._completed_steps, step + 1)
+            if self._is_leader():
+                metrics = StepMetrics(step=step + 1, loss=losses.get(step + 1), evaluation=evaluations.get(step))
+                self._callbacks.on_log(metrics)
+
     def begin_step(self, step: int, now: float) -> None:
         self.agreement.begin_step()
         if self._log_every:
@@ -154,6 +173,7 @@ class StepReporter:
     def end_step(self, step: int, result: StepResult, begin: float, end: float) -> None:
         """Post what the other workers need to know of this step."""
         rank = self._ctx.rank
+        self._completed_steps = step + 1
         if self._log_every:
             self._meter.end_step(result)
         if self.logs(step):
@@ -270,7 +290,7 @@ class StepReporter:
             if self._log is not None and self._waits_for_answer and not self._reads_every_step:
                 self._log.discard_old_entries()  # to measure this step, every worker has read the previous answer
             with untimed():
-                action = self._callbacks.on_log(self._combine(step, by_rank))
+                action = self._callbacks.on_log(self.to_job_metrics(self._combine(step, by_rank)))
             if self._waits_for_answer or (action and self._reads_every_step):
                 steps = step + 1 if self._waits_for_answer else None
                 if Action.CHECKPOINT in action:

@@ -212,6 +212,8 @@ class Rounds:
             return f"with local_epochs={self._strategy.local_epochs}"
         if self._pace is not None:
             return "with period_seconds"
+        if self._ctx.elastic is not None and self.plan.num_replicas > 1:
+            return "in an elastic job"
         if self._roster is not None:
             return "when the cluster's nodes die, leave or join"
         return None

@@ -21,6 +21,7 @@ from geartrain.common.metric_names import summarize_metrics
 from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.context import Context
+from geartrain.training.core.elastic import ElasticNode
 from geartrain.training.core.local_shards import as_dtensor_like, is_dtensor, local_tensor
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Strategy
@@ -82,6 +83,7 @@ class RunModel:
         self.client_metrics: dict[int, Metrics] = {}
         self.own_model_metrics: dict[int, Metrics] = {}
         self._mean: dict[str, Tensor] = {}  # of the evaluation that is prepared
+        self._job_mean: dict[str, Tensor] = {}  # over the nodes of an elastic job, until the next step
         self._num_meetings = 0
         self._barrier: CheckpointBarrier | None = None
         self._group: dist.ProcessGroup | None = None
@@ -129,6 +131,27 @@ class RunModel:
             with self.as_averaged_weights():
                 self._worker.prepare_evaluation()
 
+    def average_over_nodes(self, node: ElasticNode, *, with_parameters: bool) -> bool:
+        """Use the mean of an elastic job's replicas until `forget_job_mean`. Return False if this node has dropped out.
+
+        Args:
+            with_parameters: Whether the parameters differ by design. Otherwise only buffers are averaged.
+        """
+        names = _buffer_names(self._worker.model)
+        if with_parameters:
+            names |= _trained_names(self._worker.model)
+        state = self._worker.averaged_state_dict()
+        own = {name: local_tensor(value) for name, value in state.items() if name in names and _can_average(value)}
+        mean = node.average(own)
+        if mean is None:
+            return False
+        self._job_mean = {name: as_dtensor_like(tensor, state[name]) for name, tensor in mean.items()}
+        return True
+
+    def forget_job_mean(self) -> None:
+        """Call before the weights change."""
+        self._job_mean = {}
+
     def wait_for_evaluations(self) -> None:
         """Wait until no worker has a periodic evaluation left to do."""
         if self.last_worker_evaluates:
@@ -167,6 +190,10 @@ class RunModel:
             if not isinstance(own, Mapping):
                 continue
             mean = self._mean_of(own)
+            for name, tensor in self._job_mean.items():
+                evaluated_entry = "ema" if name in state.get("ema", ()) else "model"
+                if entry == evaluated_entry and name in own:
+                    mean[name] = tensor
             if mean:
                 result[entry] = {**own, **mean}
                 result.setdefault("replica", {})[entry] = {name: local_tensor(own[name]) for name in mean}
@@ -174,9 +201,9 @@ class RunModel:
 
     def _mean_of_models(self) -> dict[str, Tensor]:
         if not self._names:
-            return {}
+            return dict(self._job_mean)
         with untimed():
-            return self._mean_of(self._worker.averaged_state_dict())
+            return {**self._mean_of(self._worker.averaged_state_dict()), **self._job_mean}
 
     def _mean_of(self, state: Mapping[str, Any]) -> dict[str, Tensor]:
         """Wait for the other workers, and return the mean of those entries of a state dict that differ among them."""

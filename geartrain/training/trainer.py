@@ -21,17 +21,18 @@ from typing import Any
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
-from geartrain.common.job_record import JobSpec
+from geartrain.common.job_record import Event
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.training.balancer import create_balancer
 from geartrain.training.callbacks import Callback
 from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, check_whole_replicas
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager
 from geartrain.training.checkpointer import Checkpointer, TrainState
 from geartrain.training.compilation import CompiledBlocks
 from geartrain.training.core.context import Context
-from geartrain.training.core.elastic import unsupported_strategy_error
+from geartrain.training.core.elastic import RepeatStep, unsupported_strategy_error
 from geartrain.training.core.hooks import hint_if_slow
 from geartrain.training.core.optimizer_step import collect_optimizers
 from geartrain.training.core.parameter_guard import ParameterGuard
@@ -54,10 +55,12 @@ from geartrain.training.core.training_step import HookedWorker
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.early_stopping import ReachedTarget, StoppingTargets
 from geartrain.training.elastic_task import ElasticConfig, ElasticTaskLoop
+from geartrain.training.elastic_work import ElasticWorkSource, describe_job
 from geartrain.training.evaluator import Evaluator
 from geartrain.training.loop_clock import LoopClock
 from geartrain.training.loss_history import LossHistory
 from geartrain.training.moving_average import MovingAverage
+from geartrain.training.node_share import ShareSplitter
 from geartrain.training.plateau import PlateauSchedule
 from geartrain.training.recipe.description import check_worker_recipe
 from geartrain.training.reporting import StepReporter
@@ -65,15 +68,17 @@ from geartrain.training.requests import PREEMPTED, RequestKind
 from geartrain.training.rounds import ClientPlan, Rounds, plan_clients
 from geartrain.training.run_model import RunModel, check_eval_mode
 from geartrain.training.shares import describe_batch_split, split_global_batch
+from geartrain.training.step_reports import StepReports
 from geartrain.training.step_runner import StepRunner
 from geartrain.training.step_time import measure_step_times
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.client_batches import ClientBatches
 from geartrain.training.task.definition import Task
+from geartrain.training.task.job_batches import JobBatches
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import check_shards_can_be_shared
 from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.work import ElasticWorkSource, Work, WorkSource
+from geartrain.training.work import Work, WorkSource
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +103,7 @@ class WorkerResult:
         nonfinite_step: The step in which the weights, or another worker's loss, became NaN or infinite.
         resumed_from_step: Steps completed before resuming, or None if the run started from scratch.
         preempted_step: Steps completed when all workers saved and exited because the job was pre-empted, or None.
+        job_losses, job_events: In an elastic job, those of its `JobHistory`.
     """
 
     losses: list[float | None] = field(default_factory=list)
@@ -115,6 +121,8 @@ class WorkerResult:
     nonfinite_step: int | None = None
     resumed_from_step: int | None = None
     preempted_step: int | None = None
+    job_losses: dict[int, float] = field(default_factory=dict)
+    job_events: list[Event] = field(default_factory=list)
 
     @property
     def final_loss(self) -> float | None:
@@ -146,6 +154,7 @@ class Trainer:
         plateau_mode: The `mode` of the task's `ReduceLROnPlateau`, to step it after each periodic evaluation.
         worker_speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
         measures_speeds: Whether the workers measure their speeds before they train, instead of `worker_speeds`.
+        adapts_shares: Whether they keep measuring, and divide the batch again when speeds change; see `Balancer`.
         num_clients: See `plan_clients`.
         task_label: The task with its options, which must match on resume. Defaults to the task's name.
         weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
@@ -157,7 +166,7 @@ class Trainer:
         max_trace_entries: Bounds each rank's log; see `ControlPlane.limit_rank_log`. None keeps all of it in memory.
         averages_replicas: Whether to evaluate the mean of the replicas, or else the leader's own model.
         hint_after: Seconds of waiting for gradients after which to log the strategy's hint; None: never.
-        elastic: The job that these ranks join as one node, if any. `batch` is then that of this node.
+        elastic: The job that these ranks join as one node, if any.
         worker_recipe: What `describe_for_workers` has found in the process that starts the workers.
 
     Calling it returns a `WorkerResult` on a worker, and None on a service.
@@ -180,6 +189,7 @@ class Trainer:
     plateau_mode: str | None = None
     worker_speeds: Sequence[float] | None = None
     measures_speeds: bool = False
+    adapts_shares: bool = False
     num_clients: int = 0
     task_label: str = ""
     weights_folder: Path | None = None
@@ -192,11 +202,6 @@ class Trainer:
     hint_after: float | None = None
     elastic: ElasticConfig | None = None
     worker_recipe: Recipe | None = None
-
-    @property
-    def data_seed(self) -> int:
-        """The seed of the data order, which differs between the nodes of an elastic job."""
-        return self.seed if self.elastic is None else self.elastic.seed
 
     def check(self, num_workers: int, seed: int = 0) -> None:
         """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
@@ -262,7 +267,7 @@ class Trainer:
             "task": self.task_label or self.task.name,
             "batch": self.batch,
             "seed": seed,
-            "data order": self.data_seed,
+            "data order": self.seed,
         }
 
     def __call__(self, ctx: Context, worker: Worker | None = None) -> WorkerResult | None:
@@ -288,7 +293,7 @@ class Trainer:
             with untimed():
                 rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
         if self.elastic is not None:
-            ctx.join_job(self.elastic.invite, self.elastic.timeout, self.elastic.seed)
+            ctx.join_job(self.elastic.invite, self.elastic.timeout)
         with collect_optimizers() as optimizers:
             participant = worker or ctx.bind(self.strategy, self.task)
         check_eval_mode(self.strategy, participant, optimizers)
@@ -355,9 +360,11 @@ def check_finished(record: RunRecord) -> None:
 def make_worker_batches(config: Trainer, ctx: Context, sizes: Sequence[int] | None) -> Batches:
     """Return this worker's data loader. `sizes` are the `Trainer.local_batch_sizes`."""
     shard_index, num_shards = config.strategy.data_shard(ctx.rank, ctx.num_workers)
+    if ctx.elastic is not None:
+        return JobBatches(config.task, shard_index, num_shards, config.batch, config.seed)
     plan = config.client_plan(ctx.num_workers)
     if plan.source is None:
-        batches = config.task.batches(shard_index, num_shards, config.batch, config.data_seed)
+        batches = config.task.batches(shard_index, num_shards, config.batch, config.seed)
     else:
         batches = ClientBatches(
             plan.source,
@@ -407,6 +414,7 @@ class _WorkerLoop:
             if isinstance(worker, PreparesData):
                 worker.prepare_data(self._batches)
         rounds.attach(worker, self._batches)
+        self._loader = self._batches.loader if isinstance(self._batches, JobBatches) else self._batches
 
         self._compiled_blocks = CompiledBlocks(trainer.task, worker.model) if trainer.compile else None
         worker.defers_reads = ctx.has_own_gpu and worker.can_defer_reads
@@ -429,6 +437,7 @@ class _WorkerLoop:
         self._history = LossHistory(ctx, trainer.strategy, worker, self._reporter, checkpoint_manager)
         self._evaluator = Evaluator(trainer, ctx, worker, self._run_model, self._reporter, self._clock, plateau)
         self._work_source = self._create_work_source(ctx, rounds)
+        self._reporter.to_job_metrics = self._work_source.job_metrics
         state = TrainState(
             worker=worker,
             average=self._average,
@@ -445,18 +454,29 @@ class _WorkerLoop:
         trainer = self._trainer
         worker = self._worker
         if ctx.elastic is None:
-            return WorkSource(trainer.steps, worker, self._batches, rounds)
+            balancer = create_balancer(trainer, ctx, worker, self._batches, self._batch_sizes)
+            return WorkSource(trainer.steps, worker, self._batches, rounds, balancer)
         if not (ctx.elastic.has_membership and isinstance(worker, HookedWorker)):
             raise unsupported_strategy_error(trainer.strategy)
-        spec = JobSpec(strategy=str(trainer.strategy), steps=trainer.steps, recipe={"seed": str(ctx.seed)})
-        loop = ElasticTaskLoop(ctx.elastic, worker, self._guard, self._average, spec)
-        return ElasticWorkSource(trainer.steps, worker, self._batches, rounds, loop)
+        assert isinstance(self._batches, JobBatches), "see `make_worker_batches`"
+        splitter = ShareSplitter(trainer, ctx, worker, self._batch_sizes)
+        loop = ElasticTaskLoop(
+            ctx.elastic,
+            worker,
+            self._guard,
+            self._average,
+            describe_job(trainer, ctx, worker, splitter),
+            batches=self._batches,
+            reports=StepReports(ctx, trainer.strategy, trainer.batch, trainer.steps),
+            reporter=self._reporter,
+        )
+        return ElasticWorkSource(trainer.steps, worker, rounds, loop, splitter)
 
     def run(self) -> WorkerResult:
         try:
             # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
-            if isinstance(self._batches, ShardedBatches) and self._clock.is_real:
-                with self._batches.prefetching():
+            if isinstance(self._loader, ShardedBatches) and self._clock.is_real:
+                with self._loader.prefetching():
                     return self._train()
             return self._train()
         except RuntimeError:
@@ -474,7 +494,11 @@ class _WorkerLoop:
         requested: set[RequestKind] = set()
         while not self._should_stop(requested) and self._work_source.has_work():
             work = self._get_work()
-            result = self._step(work)
+            try:
+                result = self._step(work)
+            except RepeatStep:
+                self._work_source.discard()
+                continue
             step = self._commit(work, result)
             if step is None:
                 break
@@ -508,6 +532,7 @@ class _WorkerLoop:
         step = self._work_source.completed_steps
         self._clock.begin_step(synchronize=not self._worker.defers_reads)
         self._reporter.begin_step(step, self._clock.step_begin)
+        self._run_model.forget_job_mean()
         self._runner.begin(step)
         return self._work_source.get_work()
 
@@ -518,14 +543,13 @@ class _WorkerLoop:
         return self._runner.end(work.step, result, self._clock)
 
     def _commit(self, work: Work, result: StepResult) -> int | None:
-        """Count the step, and return its index in the job. Return None if training has diverged or the job is over."""
+        """Count the step, and return its index in the job. Return None if training has diverged."""
         is_observed = self._reporter.logs(work.step) or self._reporter.evaluates(work.step)
         synchronize = is_observed or not self._worker.defers_reads
         self._history.add(work.step, result)
         if not self._history.check(leave=0 if synchronize else 1):
             return None
-        if not self._work_source.commit(work):
-            return None
+        self._work_source.commit(work)
 
         step = self._work_source.completed_steps - 1
         self._clock.end_step(synchronize=synchronize)
@@ -563,6 +587,7 @@ class _WorkerLoop:
     def _finish(self) -> dict[str, float]:
         """Complete the training, save the final model if requested, and return its metrics on the evaluating worker."""
         steps = self._work_source.completed_steps
+        self._run_model.forget_job_mean()
         self._evaluator.compare_final_replicas(steps)
         self._work_source.finish(self._guard.finish_worker)
         end = 0.0
@@ -575,7 +600,8 @@ class _WorkerLoop:
         return metrics
 
     def _result(self, metrics: dict[str, float], first_step: int, preempted_step: int | None) -> WorkerResult:
-        sharded = self._batches if isinstance(self._batches, ShardedBatches) else None
+        sharded = self._loader if isinstance(self._loader, ShardedBatches) else None
+        job_history = self._work_source.job_history
         return WorkerResult(
             losses=self._history.losses,
             samples=self._history.samples,
@@ -592,11 +618,13 @@ class _WorkerLoop:
             nonfinite_step=self._history.nonfinite_step,
             resumed_from_step=first_step or None,
             preempted_step=preempted_step,
+            job_losses={} if job_history is None else job_history.losses,
+            job_events=[] if job_history is None else job_history.events,
         )
 
     def _notes(self) -> list[str]:
         notes = list(self._worker.notes)
-        if self._batch_sizes is not None:
+        if self._batch_sizes is not None and self._trainer.elastic is None:
             notes.append(describe_batch_split(self._batch_sizes))
         if self._compiled_blocks is not None:
             notes += self._compiled_blocks.notes()

@@ -9,13 +9,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from geartrain.training.balancer import Balancer
+from geartrain.training.callbacks import StepMetrics
 from geartrain.training.checkpoint.manager import CheckpointManager
 from geartrain.training.core.protocols import (
     EndsEarly,
 )
 from geartrain.training.core.worker import Worker
-from geartrain.training.elastic_task import ElasticTaskLoop, describe_rounds
+from geartrain.training.job_history import JobHistory
 from geartrain.training.rounds import Rounds
+from geartrain.training.shares import describe_batch_split
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.sharded_batches import ShardedBatches
 
@@ -42,19 +45,25 @@ class WorkSource:
 
     Args:
         steps: The length of the job.
+        balancer: Adapts the shares to the speeds of the workers. Without one, they never change.
 
     Attributes:
         completed_steps: The number of committed steps, which is also the index of the next one.
         waits_for_lost_workers: Whether a step cannot be finished once another worker is gone.
+        job_history: The losses and events of all nodes, if the job has workers outside of this launch.
     """
 
     waits_for_lost_workers = True
+    job_history: JobHistory | None = None
 
-    def __init__(self, steps: int, worker: Worker, batches: Batches, rounds: Rounds) -> None:
+    def __init__(
+        self, steps: int, worker: Worker, batches: Batches, rounds: Rounds, balancer: Balancer | None = None
+    ) -> None:
         self._steps = steps
         self._early_ending_worker = worker if isinstance(worker, EndsEarly) else None
         self._batches = batches
         self._rounds = rounds
+        self._balancer = balancer
         self.completed_steps = 0
 
     def start(self, first_step: int) -> None:
@@ -73,6 +82,8 @@ class WorkSource:
     def get_work(self) -> Work:
         """Return this worker's part of the next step. This may change the members, and so communicate."""
         step = self.completed_steps
+        if self._balancer is not None:
+            self._balancer.begin_step(step)
         trains = self._rounds.begin_step(step)
         return Work(step=step, batches=self._batches if trains else None, is_member=self._rounds.is_member)
 
@@ -80,10 +91,17 @@ class WorkSource:
         """Call as soon as the weights are updated, since this measures the worker's speed."""
         self._rounds.end_step()
 
-    def commit(self, work: Work) -> bool:
-        """Advance `completed_steps` past `work`. Return False instead if the job has ended without this worker."""
+    def discard(self) -> None:
+        """Call instead of `commit` if the step has raised `RepeatStep`."""
+        return
+
+    def commit(self, work: Work) -> None:
+        """Advance `completed_steps` past `work`."""
         self.completed_steps = work.step + 1
-        return True
+
+    def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
+        """Return the metrics of the whole job, given those of the workers of this launch."""
+        return metrics
 
     @property
     def job_steps(self) -> int:
@@ -105,7 +123,10 @@ class WorkSource:
 
     def notes(self) -> list[str]:
         """Return remarks for the user on who took part."""
-        return []
+        balancer = self._balancer
+        if balancer is None or not balancer.num_changes:
+            return []
+        return [f"after {balancer.num_changes} change(s) of speed, {describe_batch_split(balancer.shares)}"]
 
     def prepare_checkpoint(self) -> None:
         """Bring absent workers up to date. All workers call this before they collect any state."""
@@ -124,52 +145,3 @@ class WorkSource:
             self._rounds.load_state_dict(state["rounds"])
         else:
             self._rounds.load_other_layout(checkpoint_manager.read_client_states())
-
-
-class ElasticWorkSource(WorkSource):
-    """Hands out the steps of an elastic job, which this node may join late or leave early."""
-
-    waits_for_lost_workers = False
-
-    def __init__(self, steps: int, worker: Worker, batches: Batches, rounds: Rounds, loop: ElasticTaskLoop) -> None:
-        super().__init__(steps, worker, batches, rounds)
-        self._loop = loop
-
-    def start(self, first_step: int) -> None:
-        super().start(first_step)
-        self._loop.begin(first_step)
-
-    def has_work(self) -> bool:
-        if not super().has_work():
-            return False
-        assignment = self._loop.node.begin_step()
-        self.completed_steps = self._loop.step
-        return assignment is not None
-
-    def commit(self, work: Work) -> bool:
-        self._loop.node.end_step()
-        return super().commit(work)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "elastic": self._loop.node.state_dict()}
-
-    def load_state_dict(self, state: dict[str, Any], checkpoint_manager: CheckpointManager) -> None:
-        super().load_state_dict(state, checkpoint_manager)
-        self._loop.node.load_state_dict(state.get("elastic", {}))
-
-    @property
-    def job_steps(self) -> int:
-        return self._loop.step
-
-    @property
-    def has_left(self) -> bool:
-        return self._loop.node.has_left
-
-    def raise_if_lost(self, *, is_saved: bool) -> None:
-        self._loop.raise_if_lost(is_saved=is_saved)
-
-    def finish(self, finish_strategy: Callable[[], None]) -> None:
-        self._loop.finish(finish_strategy)
-
-    def notes(self) -> list[str]:
-        return [describe_rounds(self._loop.node.rounds_by_num_nodes)]

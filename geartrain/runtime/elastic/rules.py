@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from geartrain.common.job_record import JobRecord, JobSpec, Report
 from geartrain.common.recipe import Recipe, recipe_differences
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
+from geartrain.training.shares import Capacity, divide, share_ranges
+
+_SMOOTHING_SECONDS = 10.0
 
 
 def spec_differences(own: JobSpec, job: JobSpec) -> list[str]:
@@ -33,12 +36,43 @@ def review_round(record: JobRecord, reports: Mapping[str, Report], now: float) -
 
 def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, now: float) -> JobRecord:
     """Return the record with the statistics of a round that is being committed, and that moves the job to `step`."""
-    loss = record.loss
-    denominator = sum(report.loss_denominator for report in reports.values())
+    accepted = [reports[member.id] for member in record.members if not member.strikes]
+    denominator = sum(report.loss_denominator for report in accepted)
     if denominator > 0:
-        loss = sum(report.loss_sum for report in reports.values()) / denominator
-    samples = sum(report.samples for report in reports.values())
-    return record.replace(step=step, time=now, loss=loss, samples=record.samples + samples)
+        record = record.replace(loss=sum(report.loss_sum for report in accepted) / denominator)
+
+    samples = sum(report.samples for report in accepted)
+    senior = next(iter(reports.values()))
+    if senior.job_samples:
+        # A node may acknowledge a delayed round early. What it then seems to drop is made up in the next round.
+        record = record.replace(dropped_samples=record.dropped_samples + senior.job_samples - samples)
+
+    members = tuple(_with_capacity(member, reports[member.id]) for member in record.members)
+    record = _with_throughput(record, step - record.step, samples, now)
+    return record.replace(step=step, time=now, members=members, samples=record.samples + samples)
+
+
+def _with_capacity(member: Member, report: Report) -> Member:
+    if report.max_share is not None:
+        member = member.replace(max_share=report.max_share)
+    if report.speed is not None:
+        member = member.replace(speed=report.speed)
+    return member
+
+
+def _with_throughput(record: JobRecord, steps: int, samples: int, now: float) -> JobRecord:
+    # The job stands still until a node has joined, perhaps for days if it is the first one after a stop.
+    begin = max([record.time, *(event.time for event in record.events if event.kind == "joined")])
+    seconds = now - begin
+    if steps <= 0 or seconds <= 0:  # the nodes' clocks may differ
+        return record
+    step_seconds = seconds / steps
+    if record.step_seconds is not None:
+        weight = max(steps * record.step_seconds / _SMOOTHING_SECONDS, steps / (record.step + steps))
+        weight = min(weight, 1.0)
+        step_seconds = weight * step_seconds + (1 - weight) * record.step_seconds
+    samples_per_step = sum(member.stop - member.start for member in record.members) or samples / steps
+    return record.replace(step_seconds=step_seconds, throughput=samples_per_step / step_seconds or None)
 
 
 def assign_shares(record: JobRecord) -> JobRecord:
@@ -46,8 +80,18 @@ def assign_shares(record: JobRecord) -> JobRecord:
     batch = record.spec.batch
     if batch is None:
         return record
-    count = len(record.members)
+    unit = record.spec.microbatch or 1
+    capacities = []
+    for member in record.members:
+        minimum = member.min_share
+        if record.spec.microbatch is not None:  # a micro-batch for each worker, of which the last may be smaller
+            minimum = max(minimum, unit * (len(member.shards) - 1) + 1)
+        capacities.append(
+            Capacity(speed=member.speed, minimum=minimum, maximum=member.max_share, local_samples=member.local_samples)
+        )
+    previous = [member.stop - member.start for member in record.members]
+    ranges = share_ranges(divide(batch, capacities, unit=unit, previous=previous))
     members = []
-    for index, member in enumerate(record.members):
-        members.append(member.replace(start=batch * index // count, stop=batch * (index + 1) // count))
+    for member, positions in zip(record.members, ranges, strict=True):
+        members.append(member.replace(start=positions.start, stop=positions.stop))
     return record.replace(members=tuple(members))

@@ -126,6 +126,11 @@ class StepHooks(Stateful):
         """The weight of this worker's model in the mean that is evaluated and saved, relative to those of others."""
         return 1.0
 
+    @property
+    def has_equal_replicas(self) -> bool:
+        """Whether all workers of an elastic job have the same parameters after the current step."""
+        return self.sums_gradients
+
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
         """Return the ranks whose gradients make up one update, or None if each worker applies its own.
 

@@ -99,6 +99,10 @@ class LocalShardStepHooks(StepHooks):
     def replica_weight(self) -> float:
         return self._inner.replica_weight
 
+    @property
+    def has_equal_replicas(self) -> bool:
+        return self._inner.has_equal_replicas
+
     def before_forward(self) -> None:
         self._inner.before_forward()
 

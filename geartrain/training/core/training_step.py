@@ -78,6 +78,11 @@ class HookedWorker(Worker):
     def replica_weight(self) -> float:
         return self.step_hooks.replica_weight
 
+    @property
+    def fixed_num_microbatches(self) -> int | None:
+        """The number of micro-batches, if `microbatch_sizes` must not change it."""
+        return None
+
     def eval_mode_weights(self) -> dict[str, Tensor]:
         by_parameter = self._optimizer.eval_mode_weights()
         if not by_parameter:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
 from geartrain.common.metric_names import loss_name
-from geartrain.training.results.schemas import Count, FaultSchema, NonNegative, RankSchema, Timestamp
+from geartrain.training.results.schemas import Count, FaultSchema, JobEventSchema, NonNegative, RankSchema, Timestamp
 
 
 def _null_to_nan(value: object) -> object:
@@ -196,6 +196,7 @@ class Nodes(FieldGroup):
     Attributes:
         lost_workers: Why each worker was lost that training continued without, by rank.
         events: The injected faults.
+        job_events: The joins and failures of an elastic job's nodes.
         ranks: Total times and traffic of each rank.
         waits: `(rank, rank that it waited for or None, seconds)`.
         counts: The counters of the ranks that have any.
@@ -204,6 +205,7 @@ class Nodes(FieldGroup):
 
     lost_workers: dict[int, str] = Field(default_factory=dict)
     events: list[FaultSchema] = Field(default_factory=list)
+    job_events: list[JobEventSchema] = Field(default_factory=list)
     ranks: list[RankSchema] = Field(default_factory=list)
     waits: list[tuple[Count, Count | None, NonNegative]] = Field(default_factory=list)
     counts: dict[int, dict[str, Any]] = Field(default_factory=dict)

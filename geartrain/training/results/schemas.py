@@ -51,3 +51,11 @@ class FaultSchema(OpenSchema):
     what: str
     where: str
     ranks: list[Count]
+
+
+class JobEventSchema(TypedDict):
+    """What happened to a node of an elastic job after `step` steps, such as "joined" or "failed"."""
+
+    step: Count
+    kind: str
+    name: str

@@ -76,6 +76,13 @@ class JobBatches(Batches):
         return self._global_batch
 
     @property
+    def local_samples(self) -> int | None:
+        """The size of this node's local data, or None if the data is the job's. Streams count equally."""
+        if not self._task.local_data:
+            return None
+        return self._task.num_train_samples() or 1
+
+    @property
     def is_shared_stream(self) -> bool:
         """Whether a new node should get `state_dict`, so that it need not read all earlier samples."""
         return isinstance(self.loader, ShardedBatches) and self.loader.source.is_stream and not self._task.local_data

@@ -52,9 +52,23 @@ def choose_for_run(request: ChoiceRequest) -> Resolution:
     auto = request.run.strategy
     assert isinstance(auto, Auto), "this chooser is registered only for auto"
     choice = _Chooser(auto, request).choose()
+    if request.elastic is not None:  # the job divides its batch itself
+        return Resolution(strategy=choice.strategy, choice=choice.lines())
     return Resolution(
-        strategy=choice.strategy, speeds=choice.speeds, saves_speeds=choice.speeds is not None, choice=choice.lines()
+        strategy=choice.strategy,
+        speeds=choice.speeds,
+        adapts_shares=_speeds_may_change(request),
+        saves_speeds=choice.speeds is not None,
+        choice=choice.lines(),
     )
+
+
+def _speeds_may_change(request: ChoiceRequest) -> bool:
+    """Return whether shares should follow measured speeds. In a simulation, only the cluster's events change them."""
+    cluster = request.run.cluster
+    if "batch_split" in cluster.model_fields_set and cluster.batch_split == "equal":
+        return False
+    return request.run.engine != "simulated" or bool(cluster.events)
 
 
 @dataclass(frozen=True)
@@ -96,7 +110,7 @@ class _Chooser:
 
         program = _HardwareMeasurement(
             task=self.request.task,
-            samples=math.ceil(run.batch / run.workers),
+            samples=self.request.options.micro_batch or math.ceil(run.batch / run.workers),
             times_step=plain.fits_with_margin,
             nominal=None if run.engine == "real" else nominal,
             elastic=self.request.elastic,
@@ -149,6 +163,8 @@ class _Chooser:
             cluster = hardware.cluster()
             if "batch_split" in run.cluster.model_fields_set:
                 cluster = cluster.model_copy(update={"batch_split": run.cluster.batch_split})
+        if self.request.elastic is not None:
+            cluster = cluster.model_copy(update={"batch_split": "speed"})
         workload = self.request.workload
         compute_model = self.request.compute_model
         if workload is None:
@@ -159,12 +175,9 @@ class _Chooser:
                 seconds = max(hardware.step_times) / hardware.samples
             workload = untraced_workload(model, device, seconds)
             compute_model = Roofline()
-        batch = run.batch
+        batch = max(run.batch, len(hardware.nodes))  # an elastic job may have more workers than samples
         placement = with_step_times(cluster, hardware, workload, compute_model)
-        if self.request.elastic is None:
-            set_node_speeds(placement, workload, batch, compute_model)
-        elif hardware.network is not None:  # each node has a batch of its own
-            batch = round(hardware.samples * len(hardware.nodes))
+        set_node_speeds(placement, workload, batch, compute_model)
         return self._job(workload, placement, compute_model, batch)
 
     def _job(self, workload: Workload, placement: Placement, compute_model: ComputeModel, batch: int) -> AutoJob:

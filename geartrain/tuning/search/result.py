@@ -26,7 +26,6 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.runs.backend import ClusterBackend
 from geartrain.strategies.registry import parsable_text
 from geartrain.training.elastic_task import check_can_join
-from geartrain.training.shares import split_global_batch
 from geartrain.training.trace.run_files import pretty_json
 from geartrain.training.trainer import Trainer
 from geartrain.tuning.compare.comparison import Comparison
@@ -135,7 +134,7 @@ class SearchResult(Result):
         if lines := self._flags_by_node():
             document.add(tomlkit.nl())
             join = Option("join", "INVITE").as_flag()
-            document.add(tomlkit.comment(f"For fault tolerance, add `{join}` and each node's share:"))
+            document.add(tomlkit.comment(f"For fault tolerance, add `{join}` and each node's workers:"))
             for line in lines:
                 document.add(tomlkit.comment(line))
         return tomlkit.dumps(document)
@@ -148,7 +147,7 @@ class SearchResult(Result):
         return prepared.trainer, backend.placement
 
     def _flags_by_node(self) -> list[str]:
-        """Return a line for each kind of node, with its part of the winner, if they can form an elastic job."""
+        """Return a line for each kind of node, with its workers, if they can form an elastic job."""
         if self.winner is None:
             return []
         trainer, placement = self._prepare(self.winner)
@@ -159,14 +158,10 @@ class SearchResult(Result):
             check_can_join(trainer.strategy, trainer.task, len(nodes))
         except ConfigurationError:
             return []
-        sizes = split_global_batch(self.winner.batch, nodes, placement.speeds)
         nodes_by_flags = defaultdict(list)
         for node in dict.fromkeys(nodes):
             ranks = [rank for rank, other in enumerate(nodes) if other == node]
-            share = [Option("workers", len(ranks)), Option("batch", sum(sizes[rank] for rank in ranks))]
-            if placement.cluster.batch_split == "speed":
-                share.append(Option("batch_split", "equal"))
-            flags = " ".join(option.as_flag() for option in share)
+            flags = Option("workers", len(ranks)).as_flag()
             nodes_by_flags[flags].append(placement.node_name(ranks[0]))
         if len(nodes_by_flags) == 1:
             return [f"  on each: {flags}" for flags in nodes_by_flags]

@@ -288,6 +288,10 @@ class ParallelWorker(HookedWorker):
         # The forward pass sees gathered or cast copies. Between steps, the model holds the master weights.
         return ParameterAccess(after_step=writable)
 
+    @property
+    def fixed_num_microbatches(self) -> int | None:
+        return None if self._pipeline is None else self._layout.num_microbatches
+
     # The training step
 
     def _forward_backward(self, batch: Batch) -> BackwardResult:

@@ -1,0 +1,175 @@
+"""The built-in loop's work in an elastic job, where each step's samples are divided among the current nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.job_record import JobRecord, JobSpec
+from geartrain.common.options import Option
+from geartrain.training.callbacks import StepMetrics
+from geartrain.training.checkpoint.manager import CheckpointManager
+from geartrain.training.core.context import Context
+from geartrain.training.core.training_step import HookedWorker
+from geartrain.training.elastic_task import ElasticTaskLoop, describe_rounds
+from geartrain.training.node_share import ShareSplitter
+from geartrain.training.rounds import Rounds
+from geartrain.training.work import Work, WorkSource
+
+if TYPE_CHECKING:
+    from geartrain.training.trainer import Trainer
+
+
+def describe_job(trainer: Trainer, ctx: Context, worker: HookedWorker, splitter: ShareSplitter) -> JobSpec:
+    """Return the job that this node creates, or must find on the server."""
+    task = trainer.task
+    num_samples = task.num_train_samples()
+    steps_per_epoch = None
+    if num_samples is not None and not task.local_data:
+        steps_per_epoch = num_samples // trainer.batch
+
+    recipe = {"seed": str(ctx.seed)}
+    if task.local_data:
+        recipe["local_data"] = "a stream" if num_samples is None else "a dataset"
+    if trainer.targets is not None:  # the nodes evaluate together
+        recipe["evaluate_every"] = str(trainer.targets.evaluate_every)
+        recipe["keep_best"] = "given" if trainer.targets.evaluate_last_step else "not given"
+    return JobSpec(
+        name=task.name,
+        strategy=str(trainer.strategy),
+        recipe=recipe,
+        batch=trainer.batch,
+        microbatch=splitter.coupled_microbatch,
+        steps=trainer.steps,
+        steps_per_epoch=steps_per_epoch,
+        repeats_steps=worker.step_hooks.sums_gradients,
+    )
+
+
+class ElasticWorkSource(WorkSource):
+    """Hands out the steps of an elastic job, which this node may join late or leave early."""
+
+    waits_for_lost_workers = False
+
+    def __init__(
+        self, steps: int, worker: HookedWorker, rounds: Rounds, loop: ElasticTaskLoop, splitter: ShareSplitter
+    ) -> None:
+        super().__init__(steps, worker, loop.batches, rounds)
+        self._worker = worker
+        self._loop = loop
+        self._node = loop.node
+        self._splitter = splitter
+        self._standby_steps = 0
+        self.job_history = loop.history
+        worker.on_gradients = loop.reports.add
+        loop.min_share = splitter.min_share
+
+    @property
+    def _record(self) -> JobRecord:
+        assert self._node.record is not None, "this node has had an assignment"
+        return self._node.record
+
+    def start(self, first_step: int) -> None:
+        super().start(first_step)
+        self._loop.begin(first_step)
+
+    def has_work(self) -> bool:
+        if not super().has_work():
+            return False
+        assignment = self._node.begin_step()
+        self.completed_steps = self._loop.step
+        return assignment is not None
+
+    def get_work(self) -> Work:
+        assignment = self._node.begin_step()
+        assert assignment is not None, "`has_work` has received it"
+        unit = self._record.spec.microbatch
+        if unit is not None:
+            self._splitter.check_unit(unit)
+        if self._loop.local_samples is not None and assignment.fraction == 0:
+            raise ConfigurationError(
+                "{} is too small for the workers of all nodes, so this node's local data would not be trained on\n"
+                "  start the job with a larger batch",
+                Option("batch", self._record.spec.batch),
+            )
+
+        share = self._splitter.split(assignment, unit)
+        self._worker.microbatch_sizes = share.microbatch_sizes
+        self._loop.batches.select(assignment.step, share.positions)
+        self._loop.reports.begin_step(assignment.step, assignment.stop - assignment.start)
+        self._loop.history.add_events(self._record)
+        if not share.positions:
+            self._standby_steps += 1
+            return Work(step=assignment.step, batches=None, is_member=True)
+        return super().get_work()
+
+    def discard(self) -> None:
+        self._worker.discard_step()
+        self._loop.reports.clear()
+
+    def commit(self, work: Work) -> None:
+        self._node.end_step()
+        super().commit(work)
+
+    def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
+        history = self._loop.history
+        members = self._record.members
+        loss = history.latest_loss
+        if loss is None:  # the first period has not ended
+            loss = metrics.loss
+        samples_per_second = None
+        tokens_per_second = None
+        if metrics.step_time:
+            samples_per_second = sum(member.stop - member.start for member in members) / metrics.step_time
+            if history.items_per_sample is not None and history.items_per_sample != 1:
+                tokens_per_second = samples_per_second * history.items_per_sample
+        return replace(
+            metrics,
+            loss=loss,
+            samples_per_second=samples_per_second,
+            tokens_per_second=tokens_per_second,
+            num_nodes=len(members),
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        elastic = self._node.state_dict()
+        return {**super().state_dict(), "elastic": elastic, "job_history": self._loop.history.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any], checkpoint_manager: CheckpointManager) -> None:
+        if "elastic" in state:
+            super().load_state_dict(state, checkpoint_manager)
+            self._loop.history.load_state_dict(state["job_history"])
+        self._node.load_state_dict(state.get("elastic", {}))  # after a fixed run, the step gives the data position
+
+    @property
+    def job_steps(self) -> int:
+        return self._loop.step
+
+    @property
+    def has_left(self) -> bool:
+        return self._node.has_left
+
+    def raise_if_lost(self, *, is_saved: bool) -> None:
+        self._loop.raise_if_lost(is_saved=is_saved)
+
+    def finish(self, finish_strategy: Callable[[], None]) -> None:
+        self._loop.finish(finish_strategy)
+        self._loop.history.add_events(self._record)
+
+    def notes(self) -> list[str]:
+        notes = [describe_rounds(self._node.rounds_by_num_nodes)]
+        record = self._node.record
+        if record is None:
+            return notes
+        if self._standby_steps:
+            notes.append(f"this node was on standby for {self._standby_steps} step(s), since its share was too small")
+        if record.spec.microbatch is not None:
+            notes.append(
+                f"the loss couples its samples, so nodes got whole micro-batches of {record.spec.microbatch}; "
+                "micro_batch sets that size"
+            )
+        if record.dropped_samples > 0:
+            notes.append(f"the job dropped {record.dropped_samples} sample(s) that their nodes did not deliver")
+        return notes
