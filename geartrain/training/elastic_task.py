@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
-from geartrain.common.job_record import JobRecord, JobSpec, Report
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.options import Option
 from geartrain.training.core.elastic import Assignment, ElasticLoop, ElasticNode, unsupported_strategy_error
 from geartrain.training.core.local_shards import local_tensor
@@ -72,6 +72,7 @@ class ElasticTaskLoop(ElasticLoop):
 
     Attributes:
         history: The losses and events of the whole job.
+        min_share, local_samples: See `Member`.
     """
 
     def __init__(
@@ -96,6 +97,10 @@ class ElasticTaskLoop(ElasticLoop):
         self.reports = reports
         self.history = JobHistory()
         self.local_samples = batches.local_samples
+        self.min_share = 1
+
+    def introduce(self, node: Member) -> Member:
+        return node.replace(min_share=self.min_share, local_samples=self.local_samples)
 
     def round_weight(self, assignment: Assignment) -> float:
         record = self.node.record

@@ -21,6 +21,10 @@ from geartrain.training.work import Work, WorkSource
 if TYPE_CHECKING:
     from geartrain.training.trainer import Trainer
 
+_STEPS_TO_MEASURE = 3
+_LONG_PERIOD = 10
+"""With periods of this many steps, a new node's speed is reported early. A slow one would delay a whole period."""
+
 
 def describe_job(trainer: Trainer, ctx: Context, worker: HookedWorker, splitter: ShareSplitter) -> JobSpec:
     """Return the job that this node creates, or must find on the server."""
@@ -54,14 +58,16 @@ class ElasticWorkSource(WorkSource):
     waits_for_lost_workers = False
 
     def __init__(
-        self, steps: int, worker: HookedWorker, rounds: Rounds, loop: ElasticTaskLoop, splitter: ShareSplitter
+        self, trainer: Trainer, worker: HookedWorker, rounds: Rounds, loop: ElasticTaskLoop, splitter: ShareSplitter
     ) -> None:
-        super().__init__(steps, worker, loop.batches, rounds)
+        super().__init__(trainer.steps, worker, loop.batches, rounds)
         self._worker = worker
         self._loop = loop
         self._node = loop.node
         self._splitter = splitter
         self._standby_steps = 0
+        self._has_long_periods = trainer.strategy.steps_per_period >= _LONG_PERIOD
+        self._speed_report_step: int | None = None
         self.job_history = loop.history
         worker.on_gradients = loop.reports.add
         loop.min_share = splitter.min_share
@@ -95,6 +101,10 @@ class ElasticWorkSource(WorkSource):
                 Option("batch", self._record.spec.batch),
             )
 
+        if self._has_long_periods and assignment.step == self._record.step:  # all members are at the same record
+            has_new_member = any(member.speed is None and member.stop > member.start for member in self._record.members)
+            self._speed_report_step = assignment.step + _STEPS_TO_MEASURE if has_new_member else None
+
         share = self._splitter.split(assignment, unit)
         self._worker.microbatch_sizes = share.microbatch_sizes
         self._loop.batches.select(assignment.step, share.positions)
@@ -112,6 +122,8 @@ class ElasticWorkSource(WorkSource):
     def commit(self, work: Work) -> None:
         self._node.end_step()
         super().commit(work)
+        if self.completed_steps == self._speed_report_step:
+            self._node.all_gather(None)  # every round carries the speeds, and its commit divides the batch again
 
     def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
         history = self._loop.history

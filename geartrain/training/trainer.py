@@ -470,7 +470,7 @@ class _WorkerLoop:
             reports=StepReports(ctx, trainer.strategy, trainer.batch, trainer.steps),
             reporter=self._reporter,
         )
-        return ElasticWorkSource(trainer.steps, worker, rounds, loop, splitter)
+        return ElasticWorkSource(trainer, worker, rounds, loop, splitter)
 
     def run(self) -> WorkerResult:
         try:

@@ -15,11 +15,11 @@ from geartrain.training.core.elastic import ElasticLoop
 logger = logging.getLogger(__name__)
 
 
-def agree_on_final_tensors(loop: ElasticLoop, group: dist.ProcessGroup) -> dict[str, Tensor]:
+def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
     """Return the job's value of each of `loop.tensors()` that differs between the members.
 
-    Floating-point buffers, such as batch-norm statistics, belong to each replica, and are averaged. Parameters should
-    be equal, so they never are: the most senior member's count, with a warning.
+    Floating-point buffers, such as batch-norm statistics, belong to each replica, and are averaged by `weight`.
+    Parameters should be equal, so they never are: the most senior member's count, with a warning.
 
     Raises:
         RuntimeError: If a member is lost.
@@ -35,19 +35,30 @@ def agree_on_final_tensors(loop: ElasticLoop, group: dist.ProcessGroup) -> dict[
             drifted[0],
         )
 
-    values = {}
+    buffers = {name: tensors[name] for name in names if name not in parameters and tensors[name].is_floating_point()}
+    values = weighted_means(buffers, weight, group)
     works = []
     for name in names:
-        tensor = tensors[name].detach()
-        if name not in parameters and tensor.is_floating_point():
-            values[name] = tensor.cpu().double() / group.size()
-            works.append(group.allreduce([values[name]]))
-        else:
-            values[name] = tensor.to("cpu", copy=True)
+        if name not in buffers:
+            values[name] = tensors[name].detach().to("cpu", copy=True)
             works.append(group.broadcast(values[name], 0))
     for work in works:
         work.wait()
     return values
+
+
+def weighted_means(tensors: Mapping[str, Tensor], weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
+    """Return the members' weighted mean of each tensor. Raises `RuntimeError` if a member is lost."""
+    total_weight = torch.tensor([weight], dtype=torch.float64, device="cpu")
+    works = [group.allreduce([total_weight])]
+    sums = {}
+    for name, tensor in tensors.items():
+        dtype = torch.promote_types(tensor.dtype, torch.float32)
+        sums[name] = tensor.detach().to("cpu", dtype).contiguous() * weight
+        works.append(group.allreduce([sums[name]]))
+    for work in works:
+        work.wait()
+    return {name: total.div_(total_weight.item()).to(tensors[name]) for name, total in sums.items()}
 
 
 def _differing_names(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> list[str]:

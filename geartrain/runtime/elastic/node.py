@@ -28,7 +28,7 @@ from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, Rep
 from geartrain.common.progress import note_progress
 from geartrain.runtime.elastic.catch_up import CatchUp, StateRoute
 from geartrain.runtime.elastic.client import Client
-from geartrain.runtime.elastic.final_state import agree_on_final_tensors
+from geartrain.runtime.elastic.final_state import agree_on_final_tensors, weighted_means
 from geartrain.runtime.elastic.group import ElasticGroup
 from geartrain.runtime.elastic.invite import Invite
 from geartrain.runtime.elastic.monitor import NodeMonitor, WatchedExchange
@@ -63,6 +63,7 @@ _POLL_SECONDS = 0.05
 _QUIET_SECONDS = 3.0  # shorter waits are not logged
 _MAX_OWN_FAILURES = 3  # consecutive exchanges that raise on this node although nothing has aborted them
 _MAX_WRITE_SECONDS = 3.0
+_STANDBY_WEIGHT = 1e-9  # not 0, since all other nodes may be gone
 _Measured = TypeVar("_Measured")
 
 
@@ -449,9 +450,30 @@ class JobNode(ElasticNode):
         self._complete_open_round()
         return self._gather(f"gather in step {self._loop.step}", value)
 
+    def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+        if not any(self._workers.share(bool(tensors))):
+            return {}
+        self._complete_open_round()
+        purpose = f"average in step {self._loop.step}"
+        while (record := self._open_round(purpose)) is not None:
+            exchange, members = self._open_round_exchange(record, purpose)
+            means = {}
+            report = None
+            with suppress(RuntimeError):
+                means = weighted_means(tensors, self._replica_weight(), members.group)
+                report = Report()
+            if self._finish_exchange(exchange, report):
+                return means
+        return None
+
+    def _replica_weight(self) -> float:
+        """Return this worker's weight in a mean of replicas. On standby, its batch-norm statistics are outdated."""
+        fraction = 0.0 if self._assignment is None else self._assignment.fraction
+        return max(fraction, _STANDBY_WEIGHT) / self._ctx.num_workers
+
     def _gather(self, purpose: str, value: Any) -> list[Any] | None:
         while self._open_round(purpose) is not None:
-            if self._commit(Report(value=value)):
+            if self._commit(Report(value=value, speed=self._loop.report().speed)):
                 assert self.record is not None, "the round was committed"
                 return [report.value for report in self.record.reports.values()]
         return None
@@ -678,7 +700,7 @@ class JobNode(ElasticNode):
             tensors = {}
             report = None
             with suppress(RuntimeError):
-                tensors = agree_on_final_tensors(self._loop, members.group)
+                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members.group)
                 report = Report()
             if self._finish_exchange(exchange, report, ends_job=True):
                 self._loop.load_tensors(tensors)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -51,9 +52,21 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
         compute_seconds=max(report.compute_seconds for report in reports),
         loss_sum=sum(report.loss_sum for report in reports),
         loss_denominator=sum(report.loss_denominator for report in reports),
+        losses=_merge_losses(reports),
+        speed=min((report.speed for report in reports if report.speed is not None), default=None),
         is_finite=all(report.is_finite for report in reports),
         projections=tuple(projections),
     )
+
+
+def _merge_losses(reports: Sequence[Report]) -> tuple[tuple[int, float, float], ...]:
+    loss_sums = defaultdict[int, float](float)
+    denominators = defaultdict[int, float](float)
+    for report in reports:
+        for step, loss_sum, denominator in report.losses:
+            loss_sums[step] += loss_sum
+            denominators[step] += denominator
+    return tuple((step, loss_sums[step], denominators[step]) for step in loss_sums)
 
 
 class WorkerHeartbeats:

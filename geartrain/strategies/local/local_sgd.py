@@ -521,7 +521,17 @@ class LocalSGDHooks(StepHooks):
             self._merge_if_due()
             self._step_weight = 1 / self._ctx.num_workers
             optimizer_step()
+        elif self._ctx.elastic is not None and (self.pace is None or self.pace.is_step_required):
+            for progress in self._progress.values():  # the node is on standby, so this step has a weight of 0
+                progress.num_steps += 1
         self.after_step()
+
+    @property
+    def has_equal_replicas(self) -> bool:
+        strategy = self._strategy
+        ends_period = (self._step - strategy.warmup) % strategy.period == 0
+        merges_whole_model = list(self._fragments) == [0] and type(self._fragments[0]) is Fragment
+        return ends_period and merges_whole_model and self._merges_fully
 
     @property
     def replica_weight(self) -> float:

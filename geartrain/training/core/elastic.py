@@ -215,6 +215,10 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
+    def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+        """Return the members' mean of this worker's shards, weighted by their shares. See `all_gather`."""
+
+    @abstractmethod
     def state_dict(self) -> dict[str, Any]:
         """Return the job's record for a checkpoint. Call it between steps, after the strategy's `state_dict`."""
 
