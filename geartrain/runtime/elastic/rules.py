@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from geartrain.common.recipe import Recipe, recipe_differences
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
+from geartrain.common.recipe import Recipe, recipe_differences
 from geartrain.training.shares import Capacity, divide, share_ranges
 
 _SMOOTHING_SECONDS = 10.0
