@@ -72,7 +72,6 @@ def checked_files() -> list[Path]:
         ROOT / "tests/fake_cuda",
         ROOT / "tests/strategies/model_parallel/execution/test_evaluation.py",  # looks at storages without loading them
         compat_tests / "test_private_api.py",
-        ROOT / "tests/simulator/simulated/test_context.py",  # polls the default store, as scripts do
     }
     return [path for path in sources(*folders) if exempt.isdisjoint({path, *path.parents})]
 

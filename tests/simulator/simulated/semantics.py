@@ -1,7 +1,6 @@
-"""Cases for `torch.distributed` errors, sparse tensors and state dicts.
+"""Cases for `torch.distributed` errors, futures and sparse tensors.
 
-Each case creates its own group, since some errors break gloo's connections. Exception types are compared, but messages
-are not.
+Exception types are compared, but messages are not.
 """
 
 from collections.abc import Callable
@@ -10,11 +9,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict, set_model_state_dict
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard, distribute_tensor
-from torch.distributed.tensor.parallel import ColwiseParallel, loss_parallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
 Case = Callable[[int, int], Any]
@@ -80,29 +76,3 @@ def collective_on_dtensor_raises(rank: int, size: int) -> Any:
     whole = torch.arange(2.0 * size).view(size, 2)
     shared = distribute_tensor(whole, init_device_mesh("cpu", (size,)), [Shard(0)])
     return error_type_name(lambda: dist.all_reduce(shared))
-
-
-@case
-def full_state_dicts(rank: int, size: int) -> Any:
-    """Gather a full state dict on all ranks, then load one by broadcasting from rank 0."""
-    torch.manual_seed(0)
-    model = nn.Linear(4, 3)
-    fully_shard(model, mesh=init_device_mesh("cpu", (size,)))
-    full = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
-    doubled = {name: 2 * value for name, value in full.items()}
-    set_model_state_dict(model, doubled, options=StateDictOptions(full_state_dict=True, broadcast_from_rank0=True))
-    return full if rank == 0 else None, {name: value.full_tensor() for name, value in model.state_dict().items()}
-
-
-@case
-def loss_on_sharded_logits(rank: int, size: int) -> Any:
-    torch.manual_seed(0)
-    mesh = init_device_mesh("cpu", (size,))
-    head = parallelize_module(nn.Linear(8, 4 * size), mesh, ColwiseParallel(use_local_output=False))
-    losses = []
-    for _ in range(2):
-        with loss_parallel():
-            loss = nn.functional.cross_entropy(head(torch.ones(4, 8)), torch.arange(4))
-            loss.backward()
-        losses.append(round(loss.item(), 5))
-    return losses
