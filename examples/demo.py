@@ -35,7 +35,7 @@ def find_method() -> gt.SearchResult:
 
 def train_with_fault(search: gt.SearchResult) -> gt.RunResult:
     death = {"at": "50 ms", "node": "node-3", "action": "dies"}
-    recovery = {"detect": "5 s"}  # as a lighthouse does
+    recovery = {"detect": "5 s"}  # as in an elastic job
     cluster = gt.Cluster.model_validate({**dict(CLUSTER), "events": [death], "recovery": recovery})
     options = search.train_options()
     return gt.train(TASK, **options, engine="simulated", cluster=cluster, out=OUT / "fault", overwrite=True)

@@ -92,8 +92,10 @@ from .reports.figure import Figure as Figure
 from .reports.page import write_report as write_report
 from .reports.verdict import Verdict as Verdict
 from .runtime.elastic.invite import Invite as Invite
+from .runtime.elastic.monitor import status as status
 from .runtime.elastic.server import JobServer as JobServer
 from .runtime.elastic.server import serve as serve
+from .runtime.elastic.status import JobStatus as JobStatus
 from .runtime.init import init as init
 from .simulator.calibration.calibrate import calibrate as calibrate
 from .simulator.calibration.profile import profile_device as profile_device

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.commands import calibrate, check, compare, doctor, report, serve, train
+from geartrain.cli.commands import calibrate, check, compare, doctor, report, serve, status, train
 from geartrain.cli.commands import list as list_command
 from geartrain.cli.errors import CommandGroup
 from geartrain.common.parts import part_entry_points
@@ -39,6 +39,7 @@ def _find_commands() -> dict[str, CommandSpec]:
         "list": list_command.COMMAND,
         "report": report.COMMAND,
         "serve": serve.COMMAND,
+        "status": status.COMMAND,
         "train": train.COMMAND,
     }
     for name, reference in part_entry_points("geartrain.commands").items():

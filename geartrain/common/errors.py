@@ -29,6 +29,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from geartrain.common.options import Option
+from geartrain.common.redaction import redact_invites
 
 _MAX_LISTED_NAMES = 32
 _NUM_SIMILAR_NAMES = 8
@@ -59,9 +60,10 @@ class GeartrainError(Exception):
     def __str__(self) -> str:
         # Formatted late, since a worker process that raises the error does not know who will read it.
         message, *values = self.args
-        if not values:
-            return str(message)
-        return str(message).format(*values)
+        text = str(message)
+        if values:
+            text = text.format(*values)
+        return redact_invites(text)  # errors quote their input, and an invite can be pasted in the wrong place
 
 
 class ConfigurationError(GeartrainError):

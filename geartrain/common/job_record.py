@@ -170,6 +170,7 @@ class Event(Message):
     step: NonNegativeInt
     time: float
     detail: str = ""
+    device: str = ""
 
     def __str__(self) -> str:
         verbs = {
@@ -242,7 +243,14 @@ class JobRecord(Message):
         """Return a copy with one more event."""
         number = self.events[-1].number + 1 if self.events else 1
         event = Event(
-            number=number, kind=kind, node_id=node.id, name=node.name, step=self.step, time=time, detail=detail
+            number=number,
+            kind=kind,
+            node_id=node.id,
+            name=node.name,
+            step=self.step,
+            time=time,
+            detail=detail,
+            device=node.device,
         )
         return self.replace(events=(*self.events, event)[-_MAX_EVENTS:])
 

@@ -45,8 +45,8 @@ class OptionSpec:
     minimum: int | None = None
 
 
-def _option(default: Any, help: str, **spec: Any) -> Any:
-    return field(default=default, metadata={"spec": OptionSpec(help, **spec)})
+def _option(default: Any, help: str, *, is_secret: bool = False, **spec: Any) -> Any:
+    return field(default=default, repr=not is_secret, metadata={"spec": OptionSpec(help, **spec)})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,6 +145,7 @@ class TrainingOptions:
     join: str | Path | None = _option(
         None,
         "Join an elastic job as one node: the invite from `geartrain serve`, or its path. Default: $GEARTRAIN_JOIN.",
+        is_secret=True,
         details="`workers` and `out` are then those of this node.",
         metavar="INVITE",
     )

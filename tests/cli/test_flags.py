@@ -89,6 +89,8 @@ FLAGS = {
         "--workers",
         "--workload",
     ],
+    "serve": ["--address", "--min-nodes", "--out"],
+    "status": ["--json"],
     "doctor": ["--device", "--json", "--out", "--ranks", "--train", "--workers"],
     "list": ["--details", "--json"],
     "plan": [

@@ -36,6 +36,8 @@ CLI_ONLY = {
 FUNCTIONS = {
     "calibrate": ["calibrate", "profile_device"],
     "compare": ["compare", "search"],
+    "serve": ["serve"],
+    "status": ["status"],
     "doctor": ["doctor", "self_test"],
     "plan": ["plan", "plan_many", "sweep_plans"],
     "predict": ["predict", "sweep"],

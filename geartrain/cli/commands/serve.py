@@ -56,7 +56,7 @@ def _describe(server: JobServer) -> str:
     if server.listen_address != address:
         headline += f" (listening on {server.listen_address})"
     if not server.is_resumed:
-        advice = f"Copy {invite} to each node. Keep it secret: it gives access to the model."
+        advice = f"Copy {invite} to each node. Keep it as secret as the model."
     elif server.has_new_invite:
         advice = f"The invite has changed. Copy {invite} to each node again."
     else:
@@ -67,7 +67,7 @@ def _describe(server: JobServer) -> str:
 COMMAND = CommandSpec(
     serve,
     heading="Train and compare",
-    summary="Run the server of a job that nodes can join and leave.",
+    summary="Run the server of an elastic job, which nodes join and leave.",
     position=15,
     epilog=HELP_EPILOG,
 )

@@ -21,6 +21,7 @@ from pydantic import TypeAdapter
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import write_private_file
+from geartrain.common.redaction import redact_invites
 
 INVITE_PREFIX = "geartrain1:"
 
@@ -69,8 +70,10 @@ class Invite:
     min_nodes: int = 1
 
     def __post_init__(self) -> None:
-        if not self.servers:
-            raise ConfigurationError("an invite needs the address of at least one server")
+        if not self.servers or isinstance(self.servers, str):
+            raise ConfigurationError("an invite needs a tuple with the address of at least one server")
+        if self.min_nodes < 1:
+            raise ConfigurationError(f"an invite's min_nodes must be at least 1, but is {self.min_nodes}")
         for address in self.servers:
             _, port = split_address(address)
             if port == 0:
@@ -103,9 +106,8 @@ class Invite:
             with Path(text).expanduser().open(encoding="utf-8", errors="replace") as file:
                 line = file.read(_MAX_INVITE_BYTES)
         except OSError as error:
-            # A long "path" is probably an invite that has lost its beginning.
-            name = f"the invite {text}" if len(text) < 200 else "the invite"
-            raise ConfigurationError(f"cannot read {name}: {error.strerror}\n{_HINT}") from None
+            path = redact_invites(text)  # it may be an invite that has lost its beginning
+            raise ConfigurationError(f"cannot read the invite {path}: {error.strerror}\n{_HINT}") from None
         return cls.parse(line)
 
     def write(self, path: str | os.PathLike[str]) -> None:

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.os_features import IS_POSIX
+from geartrain.common.redaction import redacted_argv
 from geartrain.common.storage import is_remote, write_file
 from geartrain.common.written_files import record_file, record_files
 
@@ -164,16 +165,17 @@ class WandbWriter(TrackerWriter):
 
     def __init__(self, target: str, run: TrackedRun) -> None:
         wandb = import_module("wandb")
-        self._run = wandb.init(
-            project=target or os.environ.get("WANDB_PROJECT", DEFAULT_PROJECT),
-            id=run.run_id,
-            resume="allow",
-            name=run.name,
-            config=dict(run.config),
-            allow_val_change=True,  # a resumed run may have other workers
-            reinit="create_new",  # leaves the user's own `wandb.run` alone
-            settings=wandb.Settings(console="off", quiet=True),  # the console holds every frame of the progress bar
-        )
+        with redacted_argv():  # W&B uploads the command line
+            self._run = wandb.init(
+                project=target or os.environ.get("WANDB_PROJECT", DEFAULT_PROJECT),
+                id=run.run_id,
+                resume="allow",
+                name=run.name,
+                config=dict(run.config),
+                allow_val_change=True,  # a resumed run may have other workers
+                reinit="create_new",  # leaves the user's own `wandb.run` alone
+                settings=wandb.Settings(console="off", quiet=True),  # it would log each frame of the progress bar
+            )
         self.last_step = max(self._run.step - 1, 0)
 
     def _write(self, points: Sequence[Point]) -> None:
