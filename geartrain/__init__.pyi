@@ -92,7 +92,7 @@ from .reports.figure import Figure as Figure
 from .reports.page import write_report as write_report
 from .reports.verdict import Verdict as Verdict
 from .runtime.elastic.invite import Invite as Invite
-from .runtime.elastic.monitor import status as status
+from .runtime.elastic.observer import status as status
 from .runtime.elastic.server import JobServer as JobServer
 from .runtime.elastic.server import serve as serve
 from .runtime.elastic.status import JobStatus as JobStatus

@@ -2,8 +2,8 @@
 
 Each family of strategies is represented by one member, with options under which it must equal a plain loop. It trains
 half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint. In the
-family "quorum", two nodes on this machine train the first half,
-and one of them then loses its checkpoint and gets the state from the other.
+family "elastic", two nodes on this machine train the first half, and one of them then loses its checkpoint and gets
+the state from the other.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ from __future__ import annotations
 import logging
 import os
 import pkgutil
+import tempfile
 import time
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -34,6 +35,11 @@ from geartrain.common.units import format_time
 from geartrain.run.arguments import resolve_worker_count
 from geartrain.run.device import select_device
 from geartrain.run.execute import shared_temporary_folder
+from geartrain.runtime.elastic.loopback_nodes import run_as_nodes
+from geartrain.runtime.elastic.observer import status
+from geartrain.runtime.elastic.server import find_nats_server, serve
+from geartrain.runtime.init import JOIN_VARIABLE
+from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import ComputeModel
@@ -48,7 +54,7 @@ from geartrain.training.trace.run_files import pretty_json, software_versions, t
 logger = logging.getLogger(__name__)
 
 Outcome = Literal["passed", "failed", "not checked", "skipped"]
-"""A family is "skipped" if it needs an extra that is not installed. That does not affect the verdict."""
+"""A family is "skipped" if it needs a program that is not installed. That does not affect the verdict."""
 
 STEPS = 16
 _RESUME_STEP = STEPS // 2
@@ -71,6 +77,7 @@ _CORE_FAMILIES = {
     "local": "local_sgd:period=1",
     "decentralized": "dpsgd:graph=uniform,order=adapt_then_combine",
     "servers": "parameter_server",
+    "elastic": "ddp",
 }
 """The strategy that stands for each family. `degree` is the smallest divisor of the number of workers above 1."""
 
@@ -216,6 +223,7 @@ def self_test(*, workers: int | None = None, device: str | None = None, out: str
         'passed'
     """
     with join_launch(), ExitStack() as stack:
+        stack.enter_context(temporary_environ({JOIN_VARIABLE: ""}))  # these trainings must not join the user's job
         return _run_self_test(workers, device, Path(out), stack)
 
 
@@ -324,7 +332,6 @@ class _FamilyTester:
             name="self-test",
         )
         self._task = self._make_task(loss=_loss)
-        self._tokens = tokens
         self._plain_loop = self._train_plain_loop(tokens)
         self._cluster: Cluster | None = None
         self._compute: ComputeModel | None = None
@@ -362,6 +369,8 @@ class _FamilyTester:
 
     def test(self, family: str, strategy: str, folder: Path) -> FamilyResult:
         result = FamilyResult(family=family, strategy=strategy, outcome="not checked")
+        if family == "elastic":
+            return current_launch().on_rank_zero(lambda: self._test_elastic(result, folder))
         if self._workers == 1 and family not in _FAMILIES_FOR_ONE_WORKER:
             return replace(result, reason="this needs at least two workers")
         phase = "training"
@@ -377,6 +386,25 @@ class _FamilyTester:
         except Exception as error:
             return replace(result, outcome="failed", reason=f"{phase} failed: {error}", details=traceback.format_exc())
         return replace(result, step_time=resumed.timing.step_time, predicted_step_time=self._predict(strategy))
+
+    def _test_elastic(self, result: FamilyResult, folder: Path) -> FamilyResult:
+        try:
+            find_nats_server()
+        except ConfigurationError:
+            return replace(result, outcome="skipped", reason="this needs nats-server, as `geartrain serve` does")
+        try:
+            with tempfile.TemporaryDirectory() as job, serve("127.0.0.1:0", job, min_nodes=2) as server:
+                node = _LoopbackNode(
+                    self._make_task, result.strategy, self._batch, self._device, server.invite_path, folder
+                )
+                outcomes = run_as_nodes([node.train_and_resume, node.train_and_join_again])
+        except Exception as error:
+            return replace(result, outcome="failed", reason=f"training failed: {error}", details=traceback.format_exc())
+        errors = torch.tensor([self._plain_loop.weight_error(torch.tensor(outcome.weights)) for outcome in outcomes])
+        result = replace(result, weight_error=errors.max().item(), step_time=outcomes[0].step_time)
+        if not errors.max() <= _TOLERANCE:
+            return replace(result, outcome="failed", reason="a node's model has other weights than the plain loop's")
+        return replace(result, outcome="passed")
 
     def _num_workers_for(self, strategy: str) -> int:
         if current_launch().is_launched:  # a server takes one of its processes
@@ -436,6 +464,51 @@ class _FamilyTester:
         except GeartrainError as error:
             logger.info("No prediction for %s: %s", strategy, error)
             return None
+
+
+@dataclass(frozen=True)
+class _NodeOutcome:
+    weights: list[float]
+    step_time: float | None
+
+
+@dataclass(frozen=True)
+class _LoopbackNode:
+    """The programs of the two nodes of the family "elastic"."""
+
+    make_task: Callable[..., Task]
+    strategy: str
+    batch: int
+    device: str
+    invite: Path
+    folder: Path
+
+    def train_and_resume(self) -> _NodeOutcome:
+        self._train(_RESUME_STEP, "first")
+        return self._train(STEPS, "first")
+
+    def train_and_join_again(self) -> _NodeOutcome:
+        self._train(_RESUME_STEP, "second")
+        while status(self.invite).steps != STEPS:  # only the node with a checkpoint can extend the job
+            time.sleep(0.1)
+        return self._train(STEPS, "blank")
+
+    def _train(self, steps: int, name: str) -> _NodeOutcome:
+        result = train(
+            self.make_task(loss=_loss),
+            strategy=self.strategy,
+            steps=steps,
+            workers=1,
+            batch=self.batch,
+            device=self.device,
+            join=self.invite,
+            out=self.folder / name,
+            resume=True,
+            evaluate=False,
+            timeout=_TIMEOUT,
+            progress=False,
+        )
+        return _NodeOutcome(_flat_weights(result.model).tolist(), result.timing.step_time)
 
 
 def _dataset(tokens: Tensor) -> TensorDataset:

@@ -33,6 +33,8 @@ FIRST_LINES = {
     "reproduce --list": "42 papers",
     "calibrate --engine simulated --cluster ethernet-1g --workers 2 --quick": "Links: ",
     "doctor": "Nothing wrong was found",
+    "serve --address vm --out job": "ConfigurationError: invalid server address",
+    "status missing": "ConfigurationError: cannot read the invite",
     "list strategies": "exact: ",
     "list clusters": r"\d+ clusters",
     "list clusters dgx-h100": "dgx-h100",

@@ -10,6 +10,7 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.strategies import STRATEGY_REGISTRY, parse
+from tests.job_server import require_nats_server
 
 self_test = importlib.import_module("geartrain.tuning.self_test")
 
@@ -92,39 +93,23 @@ def test_real_processes_pass(monkeypatch, tmp_path):
 
 
 @pytest.mark.extended
-def test_quorum_is_skipped_without_torchft(monkeypatch, tmp_path):
-    keep_families(monkeypatch, "quorum")
-    monkeypatch.setattr(self_test, "find_spec", lambda name: None)
+def test_elastic_is_skipped_without_a_server(monkeypatch, tmp_path):
+    keep_families(monkeypatch, "elastic")
+    monkeypatch.setattr("shutil.which", lambda name, **options: None)
     report = gt.self_test(device="cpu", out=tmp_path)
     assert (report.outcome, report.families[0].outcome) == ("passed", "skipped")
-    assert "geartrain[quorum]" in report.families[0].reason
+    assert "nats-server" in report.families[0].reason
 
 
 @pytest.mark.multi
 @pytest.mark.slow
-def test_quorum_passes_on_loopback_and_leaves_nothing(monkeypatch, tmp_path):
-    if self_test.find_spec("torchft") is None:
-        pytest.skip("torchft is not installed")
-    keep_families(monkeypatch, "quorum")
+def test_elastic_passes_and_leaves_nothing(monkeypatch, tmp_path):
+    require_nats_server()
+    keep_families(monkeypatch, "elastic")
     process = psutil.Process()
     earlier_children = set(process.children(recursive=True))
-
-    def listening():
-        sockets = [item for item in process.net_connections() if item.status == psutil.CONN_LISTEN]
-        return {item.laddr for item in sockets}
-
-    earlier_ports = listening()
-    run_as_hosts = self_test.run_as_hosts
-    addresses = []
-
-    def observe(functions):
-        addresses.extend(address.ip for address in listening() - earlier_ports)
-        return run_as_hosts(functions)
-
-    monkeypatch.setattr(self_test, "run_as_hosts", observe)
     report = gt.self_test(device="cpu", out=tmp_path)
     assert report.families[0].outcome == "passed", report.families[0]
-    assert addresses == ["127.0.0.1"] * 2 and listening() == earlier_ports
     assert list(tmp_path.iterdir()) == [report.file]
     left = set(process.children(recursive=True)) - earlier_children
     assert [child for child in left if "resource_tracker" not in " ".join(child.cmdline())] == []

@@ -49,15 +49,15 @@ def _show_live(invite: str) -> None:
     from rich.text import Text
 
     from geartrain.runtime.elastic.invite import Invite
-    from geartrain.runtime.elastic.monitor import JobMonitor
+    from geartrain.runtime.elastic.observer import JobObserver
 
-    with closing(JobMonitor(Invite.load(invite))) as monitor:
-        current = monitor.read()
+    with closing(JobObserver(Invite.load(invite))) as observer:
+        current = observer.read()
         with Live(Text(str(current)), console=stdout_console(), auto_refresh=False) as live:
             while current.state not in ("finished", "failed"):
                 time.sleep(_REFRESH_SECONDS)
                 try:
-                    current = monitor.read()
+                    current = observer.read()
                     text = Text(str(current))
                 except RunError as error:
                     warning = escape_control_characters(wrap_text(f"Reconnecting: {error}"))

@@ -29,11 +29,11 @@ def status(invite: str | os.PathLike[str]) -> JobStatus:
         ConfigurationError: If the invite is invalid, or the server rejects it.
         RunError: If the server cannot be reached.
     """
-    with closing(JobMonitor(Invite.load(invite))) as monitor:
-        return monitor.read()
+    with closing(JobObserver(Invite.load(invite))) as observer:
+        return observer.read()
 
 
-class JobMonitor:
+class JobObserver:
     """A connection that reconnects until it is closed. It sends no heartbeats, so the nodes do not notice it."""
 
     def __init__(self, invite: Invite) -> None:

@@ -158,7 +158,7 @@ def summarize_job(record: JobRecord | None, alive: Mapping[str, Presence], min_n
         loss=record.loss,
         seconds_since_round=max(now - record.time, 0.0),
         checkpoint_step=record.checkpoint_step,
-        dropped_samples=record.dropped_samples,
+        dropped_samples=max(record.dropped_samples, 0),
         failure=record.failure,
         nodes=tuple(nodes),
         events=tuple(str(event) for event in record.events),

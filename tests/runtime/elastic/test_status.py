@@ -12,7 +12,7 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, State
-from geartrain.runtime.elastic import monitor
+from geartrain.runtime.elastic import observer
 from geartrain.runtime.elastic.client import Client
 from geartrain.runtime.elastic.presence import Presence
 from geartrain.runtime.elastic.status import summarize_job
@@ -88,13 +88,13 @@ def test_names_cannot_control_the_terminal():
 
 @pytest.mark.extended
 def test_unreachable_server_is_named(job_server, monkeypatch):
-    monkeypatch.setattr(monitor, "_UNREACHABLE_SECONDS", 0.2)
+    monkeypatch.setattr(observer, "_UNREACHABLE_SECONDS", 0.2)
     job_server.stop()
     with pytest.raises(RunError, match=job_server.listen_address):
         gt.status(job_server.invite_path)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.multi
 def test_terminal_follows_the_job_through_a_restart_until_it_ends(job_server):
     record = RECORD.replace(members=(PC,))

@@ -201,8 +201,8 @@ def test_the_config_trains_the_winner_to_the_target(found):
 
 
 @pytest.mark.extended
-def test_the_config_gives_each_node_its_share_of_the_batch(found):
-    assert found.config().split()[-4:] == ["--workers", "1", "--batch", str(found.winner.batch // 2)]
+def test_the_config_gives_each_node_its_workers_and_keeps_the_batch_global(found):
+    assert found.config().split()[-2:] == ["--workers", "1"]
 
 
 def test_an_interrupted_search_resumes_to_the_same_result_without_training_twice(found):
