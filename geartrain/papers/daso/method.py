@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.averaging.node_groups import create_node_groups
+from geartrain.comm.exchange.rounds import FlatChannel
 from geartrain.comm.gradients.grad_reduce import AsyncGradReducer
 from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.common.errors import StrategyError
@@ -33,7 +34,7 @@ from geartrain.simulator.costs.terms import (
 )
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
+from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.buckets import Bucket, bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
@@ -316,7 +317,7 @@ class DASOHooks(LocalSGDHooks):
         self._placement_changed = False  # whether the checkpoint had another rank-to-node mapping
         self._node_may_drift = False  # once its workers' optimizers have seen different gradients, it stays so
 
-    def _create_channel(self, messages: dict[int, FlatTensors]) -> Channel:
+    def _create_channel(self, messages: dict[int, FlatTensors]) -> FlatChannel:
         return LeaderChannel(self._daso, self._ctx, messages, self._gradients.group, background=self._daso.delay > 0)
 
     # --- gradients within the node ------------------------------------------------------------------------------------

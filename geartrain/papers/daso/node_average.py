@@ -8,11 +8,11 @@ import torch.distributed as dist
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.averaging.node_groups import group_ranks_by_node
+from geartrain.comm.exchange.rounds import FlatChannel
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.step_cost import Traffic
-from geartrain.strategies.local.local_sgd import Channel
 from geartrain.training.core.context import Context
 from geartrain.training.core.membership import Members
 
@@ -34,7 +34,7 @@ def rotate_node_leaders(nodes: Sequence[int], options: ExchangeOptions) -> list[
     return turns
 
 
-class LeaderChannel(Channel):
+class LeaderChannel(FlatChannel):
     """Combines the changes of the nodes' current leaders, each of which then broadcasts the result in its node.
 
     A node's weight is its fraction of all workers.
@@ -76,10 +76,9 @@ class LeaderChannel(Channel):
         if leaders is not None:
             super().start(phase, self._node_group.size() / self._ctx.num_workers, leaders)
 
-    def wait(self) -> bool:
-        succeeded = super().wait()
+    def wait(self) -> None:
+        super().wait()
         self.broadcast()
-        return succeeded
 
     def broadcast(self) -> None:
         """Give all workers of this node the leader's tensors."""

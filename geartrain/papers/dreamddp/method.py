@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
+from geartrain.comm.exchange.rounds import FlatChannel
 from geartrain.common.compute_accounting import untimed
 from geartrain.papers.dreamddp.layer_schedule import (
     Buckets,
@@ -27,7 +28,7 @@ from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost,
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.fragment import Fragment
-from geartrain.strategies.local.local_sgd import Channel, LocalSGD, LocalSGDHooks
+from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.training.core.membership import Members
 from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count
@@ -254,8 +255,8 @@ class DreamDDPHooks(LocalSGDHooks):
         buckets = [list(range(len(self._layers)))] if self._schedule is None else _distinct_buckets(self._schedule)
         return {bucket[0]: self._strategy.create_fragment(self._parameters_of(bucket)) for bucket in buckets}
 
-    def _create_channel(self, messages: dict[int, FlatTensors]) -> Channel:
-        return Channel(self._strategy, self._ctx, messages, background=self._strategy.schedule != "waited")
+    def _create_channel(self, messages: dict[int, FlatTensors]) -> FlatChannel:
+        return FlatChannel(self._strategy, self._ctx, messages, background=self._strategy.schedule != "waited")
 
     def _phase_that_starts(self) -> int | None:
         return None  # rounds start in backward instead
@@ -325,7 +326,7 @@ class DreamDDPHooks(LocalSGDHooks):
         progress = self._progress[key]
         progress.sent_after = self._step
         if not self._depends_on_theta:  # then it needs no message
-            self._start_stale_check(key, self._workers)
+            self._check_loaded_weights(key)
         self._fragments[key].pack_changes(lambda: self._ctx.shared_rng(f"dreamddp {self._step}"))
         self._changes.start(key, progress.take_weight(), self._workers)
         self._unmerged.append(key)
@@ -338,9 +339,10 @@ class DreamDDPHooks(LocalSGDHooks):
     def _merge_buckets(self) -> None:
         keys = self._unmerged
         self._unmerged = []
-        if keys and self._depends_on_theta:
-            self._start_stale_check(keys[0], self._workers)
-            if self._finish_stale_check():
+        flag = self._check_loaded_weights(keys[0]) if keys and self._depends_on_theta else None
+        if flag is not None:
+            dist.all_reduce(flag, dist.ReduceOp.MAX, group=self._ctx.workers, async_op=True).wait()
+            if flag:
                 for key in self._fragments:
                     self._run_last_round(key, "weights")
                 return
@@ -367,7 +369,7 @@ class DreamDDPHooks(LocalSGDHooks):
         """Return the seconds of an exchange of these layers, on a channel of its own, which leaves no residual."""
         values = FlatTensors(self._parameters_of(bucket), at_least_fp32=True)
         values.pack_parameters()
-        channel = Channel(self._strategy, self._ctx, {0: values})
+        channel = FlatChannel(self._strategy, self._ctx, {0: values})
         start = self._synchronize_and_read_clock(values.flats[-1])
         channel.start(0, 1 / self._ctx.num_workers, self._workers)
         channel.wait()

@@ -9,20 +9,18 @@ import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
-from geartrain.comm.codecs.base import BucketSpec
-from geartrain.comm.exchange.reducer import Reducer, create_reducer
+from geartrain.comm.exchange.rounds import Contribution, FlatChannel, RoundRunner
 from geartrain.comm.exchange.server_rank import bind_with_server
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
-from geartrain.common.torch_compat import scale_tensors_in_place
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.fragment import (
@@ -36,7 +34,6 @@ from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import NoOpHooks, StepHooks, TaskLoop, TrainingLoop
-from geartrain.training.core.membership import Members
 from geartrain.training.core.pace import Pace
 from geartrain.training.core.shardability import check_optimizer_shardable, is_optimizer_shardable
 from geartrain.training.core.strategy import OnLostWorker, Paper, Requirements, Roles
@@ -372,15 +369,6 @@ class _OpenRound:
 
 
 @dataclass
-class _Message:
-    """A `round_message` on its way. `work` stays None if a member was lost before it could start."""
-
-    own: Tensor
-    total: Tensor
-    work: dist.Work | None = None
-
-
-@dataclass
 class _Progress:
     """What this worker has done to a fragment since it was last sent.
 
@@ -421,6 +409,7 @@ class LocalSGDHooks(StepHooks):
     """
 
     shared_state: ClassVar[tuple[str, ...]] = ()
+    updated_keys: ClassVar[tuple[str, ...]] = ("fragments",)  # see `ReplayableState`
 
     def __init__(self, strategy: LocalSGD, ctx: Context, loop: TrainingLoop) -> None:
         if strategy.warmup and loop.skip_unused:
@@ -432,12 +421,8 @@ class LocalSGDHooks(StepHooks):
         self._ctx = ctx
         self._loop = loop
         self._step = 0
-        self._is_step_counted = False
         self._step_weight = 1 / ctx.num_workers
         self._round: _OpenRound | None = None  # from `_send` until `_merge`
-        self._members: Members | None = None  # from `_send` until `_receive`
-        self._stale_check: tuple[Tensor, dist.Work | None] | None = None
-        self._message: _Message | None = None  # from `_send` until `_receive`
 
         self._parameters = trainable_parameters(loop.model)
         self._open_channels(self._create_fragments())
@@ -456,24 +441,27 @@ class LocalSGDHooks(StepHooks):
         self._is_user_loop = not isinstance(loop, TaskLoop)
         self._new_optimizer_state = copy.deepcopy(inner_state_dict(loop.optimizer))  # Adagrad starts with some
         self._membership = ctx.membership(self)
+        self._rounds = RoundRunner(ctx, self._membership, self._contribution, equal_weights=strategy.weights == "equal")
 
     def _create_fragments(self) -> dict[int, Fragment]:
         return self._strategy.create_fragments(self._parameters)
 
-    def _create_channel(self, messages: dict[int, FlatTensors]) -> Channel:
+    def _create_channel(self, messages: dict[int, FlatTensors]) -> FlatChannel:
         """Return the channel of the changes."""
-        return Channel(self._strategy.exchange_options, self._ctx, messages, background=self._strategy.delay_steps > 0)
+        return FlatChannel(
+            self._strategy.exchange_options, self._ctx, messages, background=self._strategy.delay_steps > 0
+        )
 
     def _open_channels(self, fragments: dict[int, Fragment]) -> None:
         self._fragments = fragments
         self._progress = {phase: _Progress(self._strategy.warmup, self._step_weight) for phase in fragments}
         buffers = {phase: fragment.buffer for phase, fragment in fragments.items()}
         self._changes = self._create_channel({phase: fragment.messages for phase, fragment in fragments.items()})
-        self._channels = {"changes": self._changes, "weights": Channel(ExchangeOptions(), self._ctx, buffers)}
+        self._channels = {"changes": self._changes, "weights": FlatChannel(ExchangeOptions(), self._ctx, buffers)}
 
     def _open_gradient_channel(self) -> None:
         options = ExchangeOptions(aggregator=self._strategy.aggregator)
-        self._channels["gradients"] = Channel(options, self._ctx, {0: FlatTensors(self._parameters)})
+        self._channels["gradients"] = FlatChannel(options, self._ctx, {0: FlatTensors(self._parameters)})
 
     # --- the schedule -------------------------------------------------------------------------------------------------
 
@@ -483,18 +471,12 @@ class LocalSGDHooks(StepHooks):
         if self._step < self._strategy.warmup:
             self._send(_OpenRound("gradients", phase=0, due=self._step))
             self._merge_if_due()
-            if self._step >= self._strategy.warmup:  # it has joined workers that have completed this step
-                self._is_step_counted = True
-                self._loop.optimizer.zero_grad()
             return
         for progress in self._progress.values():
             progress.weight_sum += self._step_weight
             progress.num_steps += 1
 
     def after_step(self) -> None:
-        if self._is_step_counted:
-            self._is_step_counted = False
-            return
         self._step += 1
         if self._step == self._strategy.warmup:
             for fragment in self._fragments.values():
@@ -547,8 +529,6 @@ class LocalSGDHooks(StepHooks):
     def _merge_if_due(self) -> None:
         if self._round is not None and self._round.due <= self._step:
             self._receive()
-        # A worker that has rejoined meanwhile is in a later round.
-        if self._round is not None and self._round.due <= self._step:
             self._merge()
 
     def finish(self) -> None:
@@ -594,84 +574,59 @@ class LocalSGDHooks(StepHooks):
         """
         return
 
-    def _start_message(self, members: Members) -> None:
-        message = self.round_message()
-        if message is None:
-            return
-        own = torch.zeros_like(message) if members.rejoined else message.detach().clone()
-        self._message = _Message(own, total=own.clone())
-        with self._ctx.ignoring_lost_member():
-            self._message.work = dist.all_reduce(self._message.total, group=members.group, async_op=True)
-
-    def _wait_for_message(self, message: _Message | None) -> bool:
-        """Return False if a member was lost."""
-        if message is None:
-            return True
-        if message.work is not None:
-            with self._ctx.ignoring_lost_member():
-                message.work.wait()
-                return True
-        return False
-
     # --- one round: `_send`, `_receive` and `_merge`. Only one is open at a time --------------------------------------
 
     def _send(self, new_round: _OpenRound) -> None:
-        """Agree on the members of a round, and start its exchange."""
         self._round = new_round
-        members = self._membership.start_round()  # a worker that was away adopts the others' step and round here
-        if self._strategy.weights == "equal":
-            members = replace(members, node_share=self._ctx.num_workers / members.group.size())
-        self._members = members
+        self._rounds.start()
+
+    def _contribution(self) -> Contribution:
+        """Return this worker's part of the open round."""
+        assert self._round is not None, "`_send` has opened it"
         kind = self._round.kind
         phase = self._round.phase
         channel = self._channels[kind]
-
+        tensors = channel.tensors[phase]
         if kind == "gradients":
-            weight = self._step_weight
-            channel.tensors[phase].pack_gradients()
-        else:
-            progress = self._progress[phase]
-            progress.sent_after = self._step
-            weight = progress.take_weight()
-        if members.rejoined:
-            weight = 0.0
+            return Contribution(channel=channel, phase=phase, pack=tensors.pack_gradients, weight=self._step_weight)
+
+        progress = self._progress[phase]
+        progress.sent_after = self._step
+        weight = progress.take_weight()
         if kind == "weights":
-            channel.tensors[phase].pack_parameters()
-        elif kind == "changes":
-            scale = change_scale(self._ctx, members, weight, progress.sent_steps) if self._normalizes_steps else 1.0
-            self._start_stale_check(phase, members)
-            self._start_message(members)
-            self._fragments[phase].pack_changes(lambda: self._ctx.shared_rng(f"{self._strategy.name} {self._step}"))
-            if scale != 1:
-                scale_tensors_in_place(channel.tensors[phase].flats, scale)
-        channel.start(phase, weight, members)
+            return Contribution(channel=channel, phase=phase, pack=tensors.pack_parameters, weight=weight)
+
+        create_generator = partial(self._ctx.shared_rng, f"{self._strategy.name} {self._step}")
+        return Contribution(
+            channel=channel,
+            phase=phase,
+            pack=partial(self._fragments[phase].pack_changes, create_generator),
+            weight=weight,
+            scale=partial(change_scale, self._ctx, steps=progress.sent_steps) if self._normalizes_steps else None,
+            flag=self._check_loaded_weights(phase),
+            message=self.round_message(),
+        )
 
     def _receive(self) -> None:
-        """Wait until the open round has succeeded on all members, and update the shared model."""
-        while self._members is not None:
-            current = self._round
-            assert current is not None, "members belong to a round"
-            channel = self._channels[current.kind]
-            anyone_is_stale = self._finish_stale_check()
-            message = self._message
-            self._message = None
-            has_message = self._wait_for_message(message)
-            succeeded = channel.wait() and anyone_is_stale is not None and has_message
-            self._members = None
-            if not self._membership.finish_round(succeeded):
-                channel.reducer.undo_round()
-                self._send(current)
-            elif anyone_is_stale:
-                self._send(replace(current, kind="weights"))
-            elif current.kind == "changes":
-                self._fragments[current.phase].outer_step()
-                if message is not None:
-                    self.after_round(message.own, message.total)
-            elif current.kind == "weights":
-                self._fragments[current.phase].restart_from_buffer()
-                self._changes.reducer.clear_residuals()
-                self._progress[current.phase].is_stale = False
-                self._round = None
+        """Wait for the result of the open round, if there is one, and update the shared model."""
+        current = self._round
+        if current is None or not self._rounds.is_open:
+            return
+        result = self._rounds.wait()
+        if result.is_flagged:  # a member has loaded weights
+            self._send(replace(current, kind="weights"))
+            self._receive()
+        elif current.kind == "changes":
+            fragment = self._fragments[current.phase]
+            self._membership.log_update({"phase": current.phase, "tensors": fragment.update_tensors()})
+            fragment.outer_step()
+            if result.messages is not None:
+                self.after_round(*result.messages)
+        elif current.kind == "weights":
+            self._fragments[current.phase].restart_from_buffer()
+            self._changes.reducer.clear_residuals()
+            self._progress[current.phase].is_stale = False
+            self._round = None
 
     def _merge(self) -> None:
         """Apply the result of the round that has been received, if there is one, to this worker."""
@@ -701,36 +656,20 @@ class LocalSGDHooks(StepHooks):
             if self._step > 0 or not fragment.equals_theta():
                 self._progress[phase].is_stale = True
 
-    def _start_stale_check(self, phase: int, members: Members) -> None:
-        """Start to find out whether any member has loaded weights, since all must keep the same shared model."""
+    def _check_loaded_weights(self, phase: int) -> Tensor | None:
+        """Return a flag that tells the others whether this worker has loaded weights, or None if they need not know."""
         if not self._is_user_loop or self._ctx.uses_meta_tensors:
-            return
+            return None
         if not self._depends_on_theta:
             for theta in self._fragments[phase].theta.flats:
                 theta.nan_to_num_(0.0, 0.0, 0.0)  # the loop may have rolled back weights that were not finite
-            return
-        flag = torch.full((1,), self._progress[phase].is_stale, dtype=torch.uint8, device=self._ctx.device)
-        work = None
-        with self._ctx.ignoring_lost_member():
-            work = dist.all_reduce(flag, dist.ReduceOp.MAX, group=members.group, async_op=True)
-        self._stale_check = (flag, work)
-
-    def _finish_stale_check(self) -> bool | None:
-        """Return whether any member has loaded weights, or None if one was lost."""
-        if self._stale_check is None:
-            return False
-        flag, work = self._stale_check
-        self._stale_check = None
-        if work is not None:
-            with self._ctx.ignoring_lost_member():
-                work.wait()
-                return bool(flag)
-        return None
+            return None
+        return torch.full((1,), self._progress[phase].is_stale, dtype=torch.uint8, device=self._ctx.device)
 
     # --- state --------------------------------------------------------------------------------------------------------
 
     def shared_state_dict(self) -> dict[str, Any]:
-        """Return what a worker that was away needs. In the warm-up, that includes the model and its optimizer."""
+        """Return what is equal on all members. In the warm-up, that includes the model and its optimizer."""
         state = self._common_state()
         state["codec"] = self._changes.reducer.shared_state_dict()
         state["attributes"] = self._get_attributes(self.shared_state)
@@ -744,6 +683,8 @@ class LocalSGDHooks(StepHooks):
     @torch.no_grad()
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         self._load_common_state(state)
+        if not self._rounds.is_open:  # the weights become the shared model, so nothing is left to merge
+            self._round = None
         self._changes.reducer.load_shared_state_dict(state["codec"])
         self._changes.reducer.clear_residuals()
         self._set_attributes(self.shared_state, state["attributes"])
@@ -756,6 +697,13 @@ class LocalSGDHooks(StepHooks):
             return
         for fragment in self._fragments.values():
             fragment.theta.unpack_parameters()
+
+    def apply_update(self, update: dict[str, Any]) -> None:
+        """See `ReplayableState`."""
+        fragment = self._fragments[update["phase"]]
+        for tensor, values in zip(fragment.update_tensors(), update["tensors"], strict=True):
+            tensor.copy_(values)
+        fragment.outer_step()
 
     def client_state_dict(self) -> dict[str, Any]:
         state = super().client_state_dict()
@@ -776,13 +724,11 @@ class LocalSGDHooks(StepHooks):
     def _common_state(self) -> dict[str, Any]:
         return {
             "step": self._step,
-            "round": None if self._round is None else asdict(self._round),
             "fragments": [fragment.shared_state_dict() for fragment in self._fragments.values()],
         }
 
     def _load_common_state(self, state: dict[str, Any]) -> None:
         self._step = state["step"]
-        self._round = None if state["round"] is None else _OpenRound(**state["round"])
         if self._step < self._strategy.warmup and "gradients" not in self._channels:
             self._open_gradient_channel()
         if state["fragments"] is not None:
@@ -802,6 +748,7 @@ class LocalSGDHooks(StepHooks):
             **self._get_attributes(self.shared_state),
             **self._changes.reducer.state_dict(),
             **self._common_state(),
+            "round": None if self._round is None else asdict(self._round),
             "num_workers": self._ctx.num_workers,
             "progress": [asdict(progress) for progress in self._progress.values()],
             "unmerged": unmerged,
@@ -822,6 +769,7 @@ class LocalSGDHooks(StepHooks):
             if state["num_workers"] != self._ctx.num_workers:  # the saved shares would no longer sum to 1
                 progress = _Progress(progress.sent_after, 1 / self._ctx.num_workers, is_stale=progress.is_stale)
             self._progress[phase] = progress
+        self._round = None if state["round"] is None else _OpenRound(**state["round"])
         if self._round is not None:
             unmerged = self._fragments[self._round.phase].unmerged_state()
             for tensor, saved in zip(unmerged, state["unmerged"], strict=True):
@@ -829,31 +777,3 @@ class LocalSGDHooks(StepHooks):
 
     def close(self) -> None:
         self._changes.reducer.close()
-
-
-class Channel:
-    """A reducer, and the flat tensors of each fragment that it combines."""
-
-    def __init__(
-        self, options: ExchangeOptions, ctx: Context, tensors: dict[int, FlatTensors], *, background: bool = False
-    ) -> None:
-        self.tensors = tensors
-        self._ctx = ctx
-        self._first_bucket: dict[int, int] = {}
-        specs: list[BucketSpec] = []
-        for phase, fragment_tensors in tensors.items():
-            self._first_bucket[phase] = len(specs)
-            for flat, shapes in zip(fragment_tensors.flats, fragment_tensors.shapes, strict=True):
-                specs.append(BucketSpec(shapes, flat.dtype, flat.device))
-        self.reducer: Reducer = create_reducer(options, ctx, specs, background=background)
-
-    def start(self, phase: int, weight: float, members: Members) -> None:
-        for index, flat in enumerate(self.tensors[phase].flats, start=self._first_bucket[phase]):
-            self.reducer.start(index, flat, weight, members)
-
-    def wait(self) -> bool:
-        """Block until the tensors hold the result. Return False if a member was lost."""
-        with self._ctx.ignoring_lost_member():
-            self.reducer.wait()
-            return True
-        return False

@@ -154,6 +154,9 @@ class RandomFragment(Fragment):
                 weights.index_copy_(0, positions, theta)
         self.buffer.unpack_parameters()
 
+    def update_tensors(self) -> list[Tensor]:
+        return [*self._positions, *super().update_tensors()]
+
     def unmerged_state(self) -> list[Tensor]:
         return [*self._positions, *self._sent_weights]
 

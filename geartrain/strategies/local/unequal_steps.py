@@ -29,11 +29,10 @@ def change_scale(ctx: Context, members: Members, weight: float, steps: int) -> f
         weight *= members.node_share
         own = [weight, weight * steps, weight / steps]
     sums = torch.tensor(own, dtype=torch.float32, device=ctx.device)
-    with ctx.ignoring_lost_member():  # the round's exchange then fails too
-        dist.all_reduce(sums, group=members.group)
-        total_weight, weighted_steps, weighted_inverses = sums.tolist()
-        if steps and weight:
-            mean = weighted_steps / total_weight
-            harmonic_mean = total_weight / weighted_inverses
-            return float(min(mean, _MAX_GAIN * harmonic_mean) / steps)
-    return 1.0
+    dist.all_reduce(sums, group=members.group)
+    total_weight, weighted_steps, weighted_inverses = sums.tolist()
+    if not steps or not weight:
+        return 1.0
+    mean = weighted_steps / total_weight
+    harmonic_mean = total_weight / weighted_inverses
+    return float(min(mean, _MAX_GAIN * harmonic_mean) / steps)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
@@ -176,12 +176,6 @@ class Context(ABC):
         group = self.group(range(self.num_workers))
         assert group is not None, "this rank is a worker"
         return Members(group=group, nodes=self.nodes[: self.num_workers])
-
-    def ignoring_lost_member(self) -> AbstractContextManager[None]:
-        """Return a context that ends at the error of a collective whose member was lost, if members can change."""
-        if self.members_can_change and self.roster is None:  # the exchanges of a roster's members never fail
-            return suppress(RuntimeError)
-        return nullcontext()
 
     def join_job(self, invite: str, timeout: float | None = None, seed: int | None = None) -> None:
         """Set `elastic`. All workers call this at the same point, before they create their strategy.

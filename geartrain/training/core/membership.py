@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol, runtime_checkable
 
 import torch.distributed as dist
 
@@ -51,6 +51,20 @@ class SharedState(Protocol):
     def load_shared_state_dict(self, state: dict[str, Any]) -> None: ...
 
 
+@runtime_checkable
+class ReplayableState(SharedState, Protocol):
+    """A shared state that can be brought up to date from an older copy, by the updates of the rounds since then.
+
+    Attributes:
+        updated_keys: The entries of `shared_state_dict` that the updates determine. The others should be small.
+    """
+
+    updated_keys: ClassVar[tuple[str, ...]]
+
+    def apply_update(self, update: dict[str, Any]) -> None:
+        """Apply what a member has passed to `Membership.log_update`."""
+
+
 class Membership(ABC):
     """Agrees with the other workers on the members and the outcome of each round. See `Context.membership`."""
 
@@ -68,6 +82,10 @@ class Membership(ABC):
         They all get the same answer. If it is False, none of them may use the result, and all repeat the round. Call
         this outside of the `except` block: the error keeps the connections of the failed operation open.
         """
+
+    def log_update(self, update: dict[str, Any]) -> None:
+        """Report how the last round changes a `ReplayableState`. If anyone needs the update, it is copied."""
+        return
 
 
 class MemberSource(Protocol):

@@ -58,7 +58,6 @@ class _ReplicaContext:
 
     # These must see this context's ranks, not the parent's.
     members_can_change = Context.members_can_change
-    ignoring_lost_member = Context.ignoring_lost_member
 
     def membership(self, shared_state: SharedState) -> Membership:
         elastic = self._parent.elastic
