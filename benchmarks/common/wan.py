@@ -157,7 +157,7 @@ class Wan:
     def popen(self, name: str, command: Sequence[object], **options: Any) -> subprocess.Popen:
         """Start a command on a node, in its own process group. `options` are those of `subprocess.Popen`."""
         options.setdefault("stdin", subprocess.DEVNULL)
-        process = subprocess.Popen([*self.prefix(name), *map(str, command)], start_new_session=True, **options)
+        process = subprocess.Popen([*self.prefix(name), *map(str, command)], process_group=0, **options)
         self._processes.append(process)
         return process
 

@@ -25,7 +25,7 @@ CONTROL_LANE = 0
 """Carries replies and short messages, so that they do not wait behind large chunks."""
 
 NUM_LANES = 9
-BLOCK_BYTES = 2**14
+BLOCK_BYTES = 2**13  # fits in the initial congestion window, to which an idle TCP connection returns
 """A chunk consists of whole blocks, except at the end of its message."""
 
 MAX_CHUNK_BYTES = 2**19  # half of the default `max_payload` of a NATS server

@@ -32,9 +32,6 @@ from geartrain.runtime.elastic.channel import Channel
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.training.trace.rank_log import CommOp
 
-STATE_TAG = 0
-"""The tag of the messages that carry a state, on a channel of their own."""
-
 _COLLECTIVES = ("all_reduce", "all_gather", "all_to_all", "broadcast", "barrier")
 _REDUCTIONS: Mapping[str, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np.minimum}
 
