@@ -169,6 +169,10 @@ def _rebuild_memory_error(message: str, required_bytes: int, available_bytes: in
     return InsufficientMemoryError(message, required_bytes=required_bytes, available_bytes=available_bytes)
 
 
+class NodeRefusedError(ConfigurationError):
+    """Raised when an elastic job does not accept a node, because it trains something else or has ended."""
+
+
 class RunError(GeartrainError):
     """Raised for a failure while ranks are running.
 

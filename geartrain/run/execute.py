@@ -11,9 +11,11 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from geartrain.common.errors import RunError
+from geartrain.common.errors import NodeRefusedError, RunError
 from geartrain.common.output_files import remove_outputs, write_files_atomically
+from geartrain.common.storage import exists, write_file
 from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.common.written_files import RECORD_FILE
 from geartrain.run.backend import Backend
 from geartrain.run.callbacks import RunCallbacks
 from geartrain.run.choice import format_choice
@@ -34,7 +36,7 @@ from geartrain.run.measurements import (
 from geartrain.run.options import RunOptions
 from geartrain.run.preparation import PreparedRun, describe_run, prepare_training
 from geartrain.run.rank_agreement import check_same
-from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
+from geartrain.run.resume import CHECKPOINT_DIR, HISTORY_FILE, describe_interruption, recover_history
 from geartrain.run.run import BaseRun
 from geartrain.run.startup import Startup
 from geartrain.run.trained_model import SavedModel
@@ -100,6 +102,9 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         folder = options.out
         if folder is None and options.keep_model:
             folder = _temporary_folder(launch, startup.disks, stack)
+        may_be_refused = options.join is not None and not options.overwrite
+        if may_be_refused and options.out is not None and startup.disks.is_leader(launch.rank):
+            stack.enter_context(_restoring_files_if_refused(options.out))
         setup = describe_run(run, options, backend, "train")
         callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
         with launch.together(), report_user_errors():
@@ -108,6 +113,23 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         saved = launch.on_rank_zero(lambda: callbacks.finish(save_result(result, options, logs)))
         with launch.together():  # all must have read a temporary folder before it is deleted
             return with_models(saved, run.training_task(), options, folder)
+
+
+@contextmanager
+def _restoring_files_if_refused(folder: Path) -> Iterator[None]:
+    """Undo what a run writes at its start, since an elastic job can refuse a node only once its workers are running."""
+    checkpoints = folder / CHECKPOINT_DIR
+    paths = [folder / CONFIG_FILE, checkpoints / HISTORY_FILE, checkpoints / RECORD_FILE, folder / RECORD_FILE]
+    contents = {path: path.read_bytes() for path in paths if exists(path)}
+    try:
+        yield
+    except NodeRefusedError:
+        for path in paths:
+            if path in contents:
+                write_file(path, contents[path])
+            elif exists(path):
+                path.unlink()
+        raise
 
 
 def _temporary_folder(launch: LaunchedJob, disks: Disks, stack: ExitStack) -> Path:

@@ -23,7 +23,7 @@ from typing import Any, Literal, TypeVar
 import torch
 from torch import Tensor
 
-from geartrain.common.errors import ConfigurationError, GeartrainError, PreemptedError, RunError
+from geartrain.common.errors import ConfigurationError, GeartrainError, NodeRefusedError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, Report
 from geartrain.common.progress import note_progress
 from geartrain.runtime.elastic.catch_up import CatchUp, StateRoute
@@ -37,7 +37,6 @@ from geartrain.runtime.elastic.protocol import (
     FINISH,
     CommitAction,
     JobLostError,
-    JobRefusedError,
     Participant,
     RoundAction,
     StepAction,
@@ -598,7 +597,7 @@ class JobNode(ElasticNode):
         if self._workers.rank == 0:
             try:
                 decision = poll()
-            except (JobRefusedError, ConfigurationError) as error:
+            except ConfigurationError as error:
                 decision = _Decision(action="refused", failure=str(error))
             except (JobLostError, RunError) as error:
                 decision = _Decision(action="leave", failure=f"{error}{self._connection_error()}")
@@ -740,7 +739,7 @@ def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:
 
 def _joining_error(decision: _Decision) -> GeartrainError:
     if decision.action == "refused":
-        return ConfigurationError("this node cannot join: {}", decision.failure)
+        return NodeRefusedError("this node cannot join: {}", decision.failure)
     if decision.failure is None:
         return PreemptedError("this node was pre-empted before it joined the job")
     return RunError("this node could not join the job: {}", decision.failure)

@@ -26,6 +26,7 @@ from typing import Literal
 
 from pydantic import NonNegativeInt, ValidationError
 
+from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import Identifier, JobRecord, JobSpec, Member, Message, Report, State
 from geartrain.runtime.elastic import rules
 from geartrain.runtime.elastic.presence import SILENCE_SECONDS, Peers, Presence, worker_address
@@ -49,10 +50,6 @@ RoundAction = Literal["wait", "exchange", "drop out"]
 CommitAction = Literal["wait", "apply", "discard"]
 
 
-class JobRefusedError(Exception):
-    """Raised if this node does not belong in the job on the server."""
-
-
 class JobLostError(Exception):
     """Raised if this node cannot continue in the job."""
 
@@ -74,7 +71,7 @@ def random_id() -> str:
 
 
 class Participant:
-    """One node's side of the protocol. The `poll_` methods raise `JobRefusedError` and `JobLostError`.
+    """One node's side of the protocol. The `poll_` methods raise `NodeRefusedError` and `JobLostError`.
 
     Args:
         peers: Holds this node's presence, whose `step` the caller keeps up to date.
@@ -198,7 +195,7 @@ class Participant:
         if self._has_state(record):
             return "pause"
         if not record.members:
-            raise JobRefusedError(
+            raise NodeRefusedError(
                 f"the job has ended after step {record.step}, and the nodes that finished it have its model\n"
                 "  to train again, start a server with a new folder"
             )
@@ -486,7 +483,7 @@ class Participant:
         self._revision = entry.revision
         record = parse_record(entry.value)
         if record is None and entry.value and not self.has_joined:
-            raise JobRefusedError("the job's record is invalid\n  install the same version of geartrain on all nodes")
+            raise NodeRefusedError("the job's record is invalid\n  install the same version of geartrain on all nodes")
         if record is None:
             self._fill_empty_store()
             return None
@@ -496,7 +493,7 @@ class Participant:
             self._restore(self.record)
             return None
         if refusal := self._refusal(record):
-            raise JobRefusedError(refusal)
+            raise NodeRefusedError(refusal)
         if self.record is not None and self.record.job_id != record.job_id:
             self._forget_job()
         self._follow(record)

@@ -198,7 +198,7 @@ class ElasticNode(ABC):
         Until `end_step` or `RepeatStep`, further calls return the same assignment.
 
         Raises:
-            ConfigurationError: If the job refuses this node, or has ended before it arrived.
+            NodeRefusedError: If the job refuses this node, or has ended before it arrived.
             RunError: If this node could not join within the timeout. It then has nothing new to save.
         """
 

@@ -8,9 +8,10 @@ import itertools
 import random
 from dataclasses import dataclass
 
+from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.runtime.elastic.presence import Peers
-from geartrain.runtime.elastic.protocol import FINISH, JobLostError, JobRefusedError, Participant, parse_record
+from geartrain.runtime.elastic.protocol import FINISH, JobLostError, Participant, parse_record
 from geartrain.runtime.elastic.transport import Entry, Heartbeat
 
 BATCH = 12
@@ -223,7 +224,7 @@ class SimulatedNode:
     def _main(self):
         try:
             outcome = yield from self._train()
-        except (JobLostError, JobRefusedError) as error:
+        except (JobLostError, NodeRefusedError) as error:
             outcome = error
         while not self.protocol.poll_leave():
             yield

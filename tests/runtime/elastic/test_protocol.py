@@ -5,9 +5,10 @@ import random
 
 import pytest
 
+from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import State
 from geartrain.runtime.elastic.presence import SILENCE_SECONDS
-from geartrain.runtime.elastic.protocol import LONG_WAIT_SECONDS, SHORT_WAIT_SECONDS, JobLostError, JobRefusedError
+from geartrain.runtime.elastic.protocol import LONG_WAIT_SECONDS, SHORT_WAIT_SECONDS, JobLostError
 from tests.runtime.elastic.simulated_job import BATCH, SimulatedJob
 
 NODE_FAULTS = ["kill", "replace", "leave", "freeze", "disconnect"]
@@ -202,7 +203,7 @@ def test_a_checkpoint_of_an_abandoned_branch_neither_wins_nor_is_overwritten():
     train_to(job, current, 7)
     late = job.start(newer)
     train_to(job, current, 10)
-    assert isinstance(late.outcome, JobRefusedError)
+    assert isinstance(late.outcome, NodeRefusedError)
     assert late.checkpoint is newer
 
 
@@ -221,7 +222,7 @@ def test_a_node_of_another_training_is_refused(difference):
         value = "diloco" if difference == "strategy" else 7
         stranger = job.start(spec=job.spec.replace(**{difference: value}))
     train_to(job, node, 8)
-    assert isinstance(stranger.outcome, JobRefusedError)
+    assert isinstance(stranger.outcome, NodeRefusedError)
     assert difference in str(stranger.outcome)
     assert [event.node_id for event in job.record.events] == [node.id]
 
@@ -243,7 +244,7 @@ def test_nobody_trains_after_the_end_unless_the_job_is_extended():
     job.run_until(lambda: node.outcome == "finished")
     late = [job.start(), job.start(halfway)]
     job.run_until(lambda: not job.running)
-    assert [(type(each.outcome), len(each.model)) for each in late] == [(JobRefusedError, 0), (JobRefusedError, 5)]
+    assert [(type(each.outcome), len(each.model)) for each in late] == [(NodeRefusedError, 0), (NodeRefusedError, 5)]
 
     longer = job.start(node.checkpoint, spec=job.spec.replace(steps=12))
     job.run_until(lambda: longer.outcome == "finished")
