@@ -254,6 +254,6 @@ class _HardwareMeasurement:
 
         if self.elastic is None:
             return measure(Members(group=ctx.workers, nodes=ctx.nodes))
-        ctx.join_job(self.elastic.invite, self.elastic.timeout, self.elastic.seed)
+        ctx.join_job(self.elastic.invite, self.elastic.timeout)
         assert ctx.elastic is not None
         return ctx.elastic.find_strategy_or_measure(measure)
