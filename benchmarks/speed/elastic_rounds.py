@@ -27,7 +27,7 @@ from benchmarks.faults.nodes import preload_modules
 NODE_COUNTS = (2, 4, 8, 16, 32)
 ROUND_TRIP_SECONDS = 0.08
 WARM_UP_STEPS = 4
-TIMEOUT_SECONDS = 300
+TIMEOUT_SECONDS = 120
 
 
 def _train(invite: str, steps: int) -> tuple[float, float]:

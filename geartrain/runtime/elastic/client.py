@@ -190,7 +190,7 @@ class Client(Transport):
         if self._heartbeat_connection.current is None:
             # The others are probably dead too, but would take longer to notice.
             for connection in (self._record_connection, *self._lanes.connections):
-                connection.restart()
+                connection.suspect(_HEARTBEAT_PATIENCE_SECONDS)
         else:
             self._heartbeat_thread.submit(self._send_heartbeat())
 
@@ -209,7 +209,8 @@ class Client(Transport):
 
     async def _send_heartbeats(self) -> None:
         while True:
-            await asyncio.sleep(HEARTBEAT_SECONDS)
+            # Nodes whose clocks agree send at the same moment, so a receiver wakes once for many heartbeats.
+            await asyncio.sleep(HEARTBEAT_SECONDS - time.time() % HEARTBEAT_SECONDS)
             await self._send_heartbeat()
 
     async def _send_heartbeat(self) -> None:

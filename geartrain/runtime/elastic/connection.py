@@ -127,7 +127,7 @@ class PersistentConnection:
         self._patience = patience
         self._on_change = on_change
         self._has_connected = False
-        self._must_restart = False
+        self._silence_limit = self._patience
         self._first_pong = -math.inf
         self._last_pong = -math.inf
 
@@ -148,9 +148,9 @@ class PersistentConnection:
                 await asyncio.sleep(_RETRY_SECONDS)
             logger.debug("Reconnecting %s: %s", self._name, self.error)
 
-    def restart(self) -> None:
-        """Replace the current connection soon. Any thread may call this."""
-        self._must_restart = True
+    def suspect(self, patience: float) -> None:
+        """Lower the patience until the connection shows that it is alive. Any thread may call this."""
+        self._silence_limit = patience
 
     def unbroken_seconds(self) -> float:
         """Return for how long the server has answered every ping promptly. Any thread may call this."""
@@ -174,7 +174,7 @@ class PersistentConnection:
 
     async def _use(self, connection: ServerConnection) -> None:
         self._has_connected = True
-        self._must_restart = False
+        self._silence_limit = self._patience
         self._last_pong = -math.inf
         pings = None
         try:
@@ -200,13 +200,14 @@ class PersistentConnection:
 
     async def _wait_until_broken(self, connection: ServerConnection) -> None:
         silence = 0.0
-        while connection.is_connected and not self._must_restart and silence < self._patience:
+        while connection.is_connected and silence < self._silence_limit:
             before = (self._last_pong, connection.stats["in_msgs"])
             await asyncio.sleep(_CHECK_SECONDS)
             if before == (self._last_pong, connection.stats["in_msgs"]):
                 silence += _CHECK_SECONDS  # not the elapsed time, since this process may have been frozen
             else:
                 silence = 0.0
+                self._silence_limit = self._patience
 
     async def _ping(self, connection: ServerConnection) -> None:
         while connection.is_connected:

@@ -82,7 +82,8 @@ class RecordStore:
         try:
             reply = await jetstream.publish(self._key_subject, value, headers=headers)
         except (*NETWORK_ERRORS, ValueError):
-            self._must_read.set()
+            if self.entry == expected:  # usually the winner's write has already arrived
+                self._must_read.set()
             return False
         self._note_write(Entry(value, reply.seq))
         return True

@@ -2,6 +2,7 @@
 
 import queue
 import threading
+import weakref
 from collections import Counter
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -17,6 +18,7 @@ from geartrain.runtime.elastic.group import ElasticGroup
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.training.trace.rank_log import RankLog
+from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
 
 DTYPES = [torch.float64, torch.float16, torch.bfloat16, torch.float8_e4m3fn, torch.complex64]
 DTYPES += [torch.bool, torch.int8, torch.uint8, torch.uint16, torch.int32, torch.int64]
@@ -155,6 +157,28 @@ def test_an_abort_releases_all_members_and_leaves_their_tensors_unchanged(make_r
     with pytest.raises(RuntimeError):
         dist.all_reduce(tensors[0], group=groups[0])
     assert (tensors == 1).all()
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_gpu_tensors_are_read_and_written_on_the_current_stream():
+    def work():
+        init_process_group()
+        with ExitStack() as stack, torch.cuda.stream(torch.cuda.Stream()):
+            members = Round(stack, [0, 1, 2])
+            tensors = [torch.ones(20_000, device="cuda") * rank for rank in range(3)]
+            members.run(dist.all_reduce, tensors)
+            return [(tensor * 2).mean().item() for tensor in tensors]
+
+    assert launch_with_fake_gpus(work, ranks=1) == [[6, 6, 6]]
+
+
+def test_a_closed_group_is_freed(make_round):
+    with ExitStack() as stack:
+        members = Round(stack, [0, 1])
+        members.run(dist.all_reduce, torch.ones(2, 3))
+    channel = weakref.ref(members.groups.pop().channel)
+    assert channel() is None
 
 
 def test_tensors_of_different_sizes_are_an_error(make_round):
