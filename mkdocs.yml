@@ -56,6 +56,7 @@ nav:
       - train/auto.md
       - train/clusters.md
       - train/quorum.md
+      - train/sharing-work.md
       - train/model-parallelism.md
       - train/item-encoders.md
       - train/special-models.md

@@ -154,6 +154,14 @@ BENCHMARKS = (
         "switchml", "speed.switchml:all_reduce", 2, "an emulated switch against rings", timed=True, needs=NAMESPACES
     ),
     Benchmark("speed-checkpoint", "speed.checkpoints:stalls", 1.5, "background against blocking saves", timed=True),
+    Benchmark(
+        "elastic-sharing",
+        "speed.sharing:fraction_of_ideal",
+        1.5,
+        "an elastic job against the sum of its nodes",
+        timed=True,
+        needs="nats-server",
+    ),
     Benchmark("chaos", "faults.chaos:recovery", 40, "100 random faults on three nodes", timed=True, needs=NAMESPACES),
     Benchmark(
         "quorum-chaos",

@@ -39,6 +39,7 @@ from geartrain.run.rank_agreement import agree_on_runs
 from geartrain.run.resume import CHECKPOINT_DIR, with_resume_point
 from geartrain.run.run import BaseRun, RunT, unchecked_copy
 from geartrain.run.startup import Startup
+from geartrain.runtime.elastic.invite import Invite
 from geartrain.runtime.init import JOIN_VARIABLE
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.runtime.launch.module_settings import remember_module_settings
@@ -155,6 +156,8 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             startup = _resume_or_start(launch, disks, options)
         if startup.checkpoint and config.batch is None:
             run = replace(run, batch=startup.checkpoint.run.get("batch", run.batch))
+        elif options.join is not None and config.batch is None:
+            run = replace(run, batch=_batch_of_job(launch, options.join) or run.batch)
         if startup.checkpoint and options.lr_scale is None:
             options = _with_saved_lr_scale(launch, disks, options)
             if options.lr_scale is not None:
@@ -195,6 +198,14 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             checked = launch.on_rank_zero(lambda: _with_preflight_findings(given_task, run, options, startup))
             startup = replace(checked, checkpoint=startup.checkpoint)  # each node has its own checkpoint
         yield run, options, replace(startup, disks=disks).with_notes(*strategy_notes)
+
+
+def _batch_of_job(launch: LaunchedJob, invite: str | Path) -> int | None:
+    """Return the global batch size of an elastic job, if a node has already created it."""
+    from geartrain.runtime.elastic.lookup import look_up_job  # other runs need no NATS client
+
+    job = launch.on_rank_zero(lambda: look_up_job(Invite.load(invite)))
+    return None if job is None else job.batch
 
 
 def _batch_to_validate(run: BaseRun, options: RunOptions) -> int:

@@ -297,6 +297,8 @@ def initial_result(
     ):
         return result
     history, history_notes = recover_history(options.out, startup.checkpoint)
+    if options.join is not None:  # a node's own logs have gaps, and the job's losses are in its checkpoint
+        history_notes = []
     result = result.replace(
         steps=startup.checkpoint.step, resumed_from=startup.checkpoint.step, notes=(*result.notes, *history_notes)
     )

@@ -15,7 +15,7 @@ from geartrain.training.shares import Capacity, SpeedMeter, divide, split_global
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.dry_run import has_batch_norm
 from geartrain.training.task.sharded_batches import ShardedBatches
-from geartrain.training.task.splitting import can_accumulate, has_coupled_loss
+from geartrain.training.task.splitting import can_accumulate, has_coupled_loss, may_communicate
 
 if TYPE_CHECKING:
     from geartrain.training.trainer import Trainer
@@ -107,7 +107,9 @@ def create_balancer(
         return None
     if has_batch_norm(worker.model):
         return None
-    can_rebalance = can_accumulate(trainer.task) and not has_coupled_loss(trainer.task, worker.model)
+    task = trainer.task
+    needs_fixed_shares = has_coupled_loss(task, worker.model) or may_communicate(task, worker.model)
+    can_rebalance = can_accumulate(task) and not needs_fixed_shares
     votes = CheckpointBarrier(ctx).arrive_and_wait("loss tested", 0, can_rebalance)
     if not all(votes.values()):
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,8 @@ from geartrain.training.work import Work, WorkSource
 
 if TYPE_CHECKING:
     from geartrain.training.trainer import Trainer
+
+logger = logging.getLogger(__name__)
 
 _STEPS_TO_MEASURE = 3
 _LONG_PERIOD = 10
@@ -50,6 +53,17 @@ def describe_job(trainer: Trainer, ctx: Context, worker: HookedWorker, splitter:
         steps_per_epoch=steps_per_epoch,
         repeats_steps=worker.step_hooks.sums_gradients,
     )
+
+
+def _log_standby(unit: int | None) -> None:
+    if unit is None:
+        logger.warning("This node is on standby, because the others finish a batch sooner without it")
+    else:
+        logger.warning(
+            "This node is on standby. The loss couples its samples, so nodes get whole micro-batches of %d; "
+            "to use more nodes, start the job with a larger --batch or a smaller --micro-batch",
+            unit,
+        )
 
 
 class ElasticWorkSource(WorkSource):
@@ -111,6 +125,8 @@ class ElasticWorkSource(WorkSource):
         self._loop.reports.begin_step(assignment.step, assignment.stop - assignment.start)
         self._loop.history.add_events(self._record)
         if not share.positions:
+            if self._standby_steps == 0 and self._splitter.shard == 0:
+                _log_standby(unit)
             self._standby_steps += 1
             return Work(step=assignment.step, batches=None, is_member=True)
         return super().get_work()

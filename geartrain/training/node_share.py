@@ -35,6 +35,7 @@ class ShareSplitter:
         speeds: The relative speeds of the node's data shards, or None if they are equal.
 
     Attributes:
+        shard: The index of this worker's data shard.
         min_share: The fewest samples with which all the node's workers can take a step.
         coupled_microbatch: The micro-batch size that this node proposes for a coupled loss, or None for another loss.
 
@@ -45,7 +46,7 @@ class ShareSplitter:
     def __init__(self, trainer: Trainer, ctx: Context, worker: HookedWorker, speeds: Sequence[float] | None) -> None:
         assert trainer.elastic is not None, "only an elastic job assigns shares"
         self._trainer = trainer
-        self._shard, self._num_shards = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
+        self.shard, self._num_shards = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
         self._speeds = speeds
         self._holds_replica = isinstance(worker, TaskWorker)
         self._fixed_count = worker.fixed_num_microbatches
@@ -101,7 +102,7 @@ class ShareSplitter:
         capacities = [Capacity(speed=speed, minimum=self._min_worker_share) for speed in speeds]
         shares = divide(node_share, capacities, unit=unit or 1, allow_standby=False)
 
-        index = self._shard
+        index = self.shard
         if self._trainer.task.local_data and self._speeds is None:
             # Each worker reads its own shard of the dataset, so they take turns with the larger shares.
             index = (index + assignment.step) % self._num_shards

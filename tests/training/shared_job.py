@@ -1,9 +1,11 @@
 """Runs `gt.train` as the forked nodes of an elastic job, and the same job as a plain PyTorch loop."""
 
+import importlib
 import multiprocessing
 import os
 import time
 import traceback
+from contextlib import closing
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
@@ -11,9 +13,12 @@ import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional as F
-from torch.utils.data import TensorDataset
+from torch.utils.data import IterableDataset, TensorDataset
 
 import geartrain as gt
+from geartrain.common.job_record import JobRecord
+from geartrain.runtime.elastic.client import Client
+from geartrain.runtime.elastic.invite import Invite
 from tests.job_server import start_server
 
 SIZE = 96
@@ -22,6 +27,11 @@ _generator = torch.Generator().manual_seed(0)
 INPUTS = torch.randn(SIZE, 4, generator=_generator, dtype=torch.float64)
 LENGTHS = torch.randint(1, 5, (SIZE, 1), generator=_generator)
 DATA = TensorDataset(torch.arange(SIZE))
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return ((index,) for index in torch.arange(SIZE))
 
 
 class Model(nn.Module):
@@ -150,6 +160,13 @@ class _Script(gt.Callback):
             raise ValueError("planned failure")
 
 
+def _read_record(invite_path):
+    with closing(Client(Invite.load(invite_path), f"test-{os.getpid()}")) as client:
+        while (entry := client.read()) is None:
+            client.wait(0.1)
+    return JobRecord.model_validate_json(entry.value)
+
+
 def _run_node(script, loss, task_options, options, path):
     torch.set_num_threads(1)
     node = script.nodes[script.index]
@@ -158,8 +175,13 @@ def _run_node(script, loss, task_options, options, path):
         script.forward(indices)
         return loss(model, indices)
 
+    def sleeping_loss(model, indices):  # for worker processes, which cannot reach the script
+        if torch.is_grad_enabled():
+            time.sleep(node.seconds_per_sample * len(indices))
+        return loss(model, indices)
+
     options = {"batch": BATCH, "log_every": 1, "timeout": "60 s", "device": "cpu"} | options | node.options
-    task = make_task(loss if "workers" in options else scripted_loss, **task_options | node.task_options)
+    task = make_task(sleeping_loss if "workers" in options else scripted_loss, **task_options | node.task_options)
     try:
         result = gt.train(task, **options | {"callbacks": [script, *options.get("callbacks", ())]})
     except Exception:
@@ -169,6 +191,8 @@ def _run_node(script, loss, task_options, options, path):
     outcome = SimpleNamespace(
         weights=result.model.state_dict(),
         best_weights=result.best_model.state_dict() if "keep_best" in options else None,
+        result=type(result).model_validate(result.saved_fields()),
+        record=_read_record(options["join"]),
         quality=result.quality,
         events=result.nodes.job_events,
         steps=result.steps,
@@ -180,8 +204,8 @@ def _run_node(script, loss, task_options, options, path):
 
 def run_job(folder, nodes, loss=token_loss, task_options=None, min_nodes=1, **options):
     """Return the outcomes of the nodes that finish. The last node must not fail."""
-    make_optimizer(Model())  # its imports are slow, and the nodes inherit them
-    assert gt.train
+    make_optimizer(Model())  # these two import much, which the nodes then inherit
+    importlib.import_module("geartrain.train")
     context = multiprocessing.get_context("fork")
     progress = context.Array("i", [-1] * len(nodes), lock=False)
     paths = [folder / f"node-{index}.pt" for index in range(len(nodes))]

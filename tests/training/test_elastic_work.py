@@ -8,14 +8,16 @@ import torch
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
-from torch.utils.data import IterableDataset, TensorDataset
+from torch.utils.data import TensorDataset
 
 import geartrain as gt
+from geartrain.reports.training_page import training_page
 from tests.training.shared_job import (
     BATCH,
     DATA,
     SIZE,
     Node,
+    Stream,
     assert_same_parameters,
     contrastive_loss,
     count_uses,
@@ -75,11 +77,6 @@ def test_ddp_equals_one_process(tmp_path_factory, nodes):
 @given(nodes=JOBS)
 def test_ddp_equals_one_process_in_many_jobs(tmp_path_factory, nodes):
     check_ddp_equals_one_process(tmp_path_factory.mktemp("job"), nodes)
-
-
-class Stream(IterableDataset):
-    def __iter__(self):
-        return ((index,) for index in EVERY_SAMPLE)
 
 
 @pytest.mark.extended
@@ -193,3 +190,41 @@ def test_plateau_schedule_early_stopping_and_best_model_outlive_the_first_node(t
     assert outcome.quality.best_step == min(evaluations, key=evaluations.get) == 24
     assert_same_parameters(outcome.weights, model)
     assert_same_parameters(outcome.best_weights, model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["ddp", "parallel:dp_shard=2,replicate=ddp"])
+def test_nodes_with_two_workers_accumulate_and_stand_by(tmp_path, strategy):
+    nodes = [Node(0.0, options={"micro_batch": 4}), Node(0.2)]
+    task_options = {"max_grad_norm": 0.5, "eval_data": DATA}
+    options = {"strategy": strategy, "workers": 2, "steps": 8, "evaluate_every": 4}
+    outcomes = run_job(tmp_path, nodes, task_options=task_options, min_nodes=2, **options)
+    model, losses = plain_loop(global_batches(8), max_grad_norm=0.5)
+    for outcome in outcomes:
+        print(outcome.result.notes)
+        assert_same_parameters(outcome.weights, model)
+        assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)
+        assert outcome.quality.evaluations[8]["loss"] == pytest.approx(token_loss(model, EVERY_SAMPLE)[0].item(), 1e-4)
+
+
+@pytest.mark.slow
+def test_lost_samples_are_counted_and_the_report_marks_the_failure(tmp_path):
+    nodes = [Node(0.002, fails_at=6), Node(0.002, options={"out": tmp_path / "out"})]
+    [outcome] = run_job(tmp_path, nodes, strategy="local_sgd:period=4", steps=40)
+    record = outcome.record
+    assert 0 < record.dropped_samples <= 4 * BATCH
+    assert record.samples + record.dropped_samples == 40 * BATCH
+    [event] = [event for event in outcome.events if event["kind"] == "left"]
+    assert f"{event['name']} left" in training_page(outcome.result)
+    assert outcome.logged[-1].num_nodes == 1
+
+
+@pytest.mark.slow
+def test_resumed_job_continues_its_order_and_a_new_node_takes_its_batch(tmp_path):
+    first = Node(options={"out": tmp_path / "out", "resume": True})
+    run_job(tmp_path, [first], steps=5)
+    outcomes = run_job(tmp_path, [first, Node(joins_at=6, options={"batch": None})], steps=24)
+    model, losses = plain_loop(global_batches(24))
+    for outcome in outcomes:
+        assert_same_parameters(outcome.weights, model)
+        assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)

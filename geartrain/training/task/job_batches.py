@@ -49,6 +49,8 @@ class JobBatches(Batches):
             return
         if not self._task.local_data:
             loader.seek(step, positions)
+            if not positions:
+                loader.skip()
         elif is_repeated and not loader.source.is_stream:  # a stream might have to be read again from its start
             loader.next_sample = self._local_position
         self._local_position = loader.next_sample

@@ -8,10 +8,12 @@ from torch import nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
+from geartrain.common.torch_compat import RankView
 from geartrain.training.task.batch import Batch, check_can_slice, shared_list_lengths
 from geartrain.training.task.definition import Task, data_sources
 from geartrain.training.task.dry_run import has_batch_norm
 from geartrain.training.task.evaluation import isolated_evaluation
+from geartrain.training.task.loss_group import loss_group
 from geartrain.training.task.rng import fork_rng
 
 _NUM_PROBE_SAMPLES = 2
@@ -33,6 +35,18 @@ def can_accumulate(task: Task) -> bool:
     except TaskError:
         return False
     return not shared_list_lengths(small, large)
+
+
+def may_communicate(task: Task, model: nn.Module) -> bool:
+    """Return whether the loss may call a collective, so that all workers need the same number of micro-batches."""
+    device = next(model.parameters()).device
+    try:
+        with isolated_evaluation(model), loss_group(RankView(0, 2, refusal="the loss communicates")):
+            model.train()  # a collective may run only in training; the modes and buffers are restored
+            task.compute_loss(model, task.example_batch(_NUM_PROBE_SAMPLES).to(device))
+    except Exception:  # after any other error, it is not known either
+        return True
+    return False
 
 
 def has_coupled_loss(task: Task, model: nn.Module) -> bool:
