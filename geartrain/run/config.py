@@ -64,7 +64,7 @@ class DistributionOptions:
     )
     batch: int | None = _option(
         None,
-        "Global batch size, over all workers and nodes. Default: that of the resumed or joined job, else 32 per worker.",
+        "Global batch size, over all workers. Default: that of the resumed or joined job, else 32 per worker.",
         details="See `Task.batch_per_worker`.",
     )
     batch_split: str | None = _option(

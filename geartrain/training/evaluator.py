@@ -81,15 +81,10 @@ class Evaluator:
             replicas_differ = True  # each node's moving average follows its own local steps
         if not self._run_model.average_over_nodes(node, with_parameters=replicas_differ):
             return
-        self._run_model.prepare_evaluation()
 
         is_divisible = evaluates_by_batches(task) and worker.holds_whole_model
         evaluation = JobEvaluation(node, task, self._compute_metrics, is_divisible=is_divisible)
-        if self._ctx.rank == 0:
-            with self._run_model.evaluation_model() as model:
-                metrics = evaluation.run(model)
-        else:
-            metrics = evaluation.run(None)
+        metrics = evaluation.run(self._run_model, is_leader=self._ctx.rank == 0)
         if metrics is not None:
             self._monitor.record_evaluation(step, None, self._clock.evaluation_time(), metrics)
             self._step_plateau_schedule(step, metrics)

@@ -10,6 +10,7 @@ from torch import nn
 from geartrain.common.job_record import Member
 from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.training.core.elastic import ElasticNode
+from geartrain.training.run_model import RunModel
 from geartrain.training.task.definition import (
     BatchMetrics,
     Task,
@@ -45,15 +46,17 @@ class JobEvaluation:
         self._evaluate_whole = evaluate_whole
         self._is_divisible = is_divisible
 
-    def run(self, model: nn.Module | None) -> dict[str, float] | None:
-        """Return the job's metrics, or None if this node has dropped out. Only its first worker gives a `model`."""
+    def run(self, run_model: RunModel, *, is_leader: bool) -> dict[str, float] | None:
+        """Return the job's metrics, or None if this node has dropped out. All its workers call this."""
         while True:
             assert self._node.record is not None, "this node has taken a step"
             members = self._node.record.members
-            own = self._node.record.member(self._node.id)
             part: BatchMetrics = {}
-            if model is not None and own is not None:
-                part = self._evaluate_part(model, own, members)
+            run_model.prepare_evaluation()
+            if is_leader:
+                # Other workers may be sending their shards until this block ends, so it must contain no round.
+                with run_model.evaluation_model() as model:
+                    part = self._evaluate_part(model, members)
             division = [[member.id, member.start, member.stop] for member in members]
             # As text, because a metric may be NaN, and their order matters.
             answers = self._node.all_gather({"division": division, "part": json.dumps(part)})
@@ -63,7 +66,10 @@ class JobEvaluation:
                 return average_batch_metrics([json.loads(answer["part"]) for answer in answers])
             # A node was lost with its batches, so the others divide them again.
 
-    def _evaluate_part(self, model: nn.Module, own: Member, members: Sequence[Member]) -> BatchMetrics:
+    def _evaluate_part(self, model: nn.Module, members: Sequence[Member]) -> BatchMetrics:
+        own = next((member for member in members if member.id == self._node.id), None)
+        if own is None:
+            return {}
         is_local = self._task.local_data
         if not self._is_divisible:
             largest = max(members, key=lambda member: member.stop - member.start)

@@ -201,7 +201,6 @@ def test_nodes_with_two_workers_accumulate_and_stand_by(tmp_path, strategy):
     outcomes = run_job(tmp_path, nodes, task_options=task_options, min_nodes=2, **options)
     model, losses = plain_loop(global_batches(8), max_grad_norm=0.5)
     for outcome in outcomes:
-        print(outcome.result.notes)
         assert_same_parameters(outcome.weights, model)
         assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)
         assert outcome.quality.evaluations[8]["loss"] == pytest.approx(token_loss(model, EVERY_SAMPLE)[0].item(), 1e-4)
