@@ -47,9 +47,7 @@ def main() -> None:
         layer.reset_parameters()
     data = torch.Generator().manual_seed(1 + ctx.rank)  # each worker draws different samples
 
-    with geartrain.attach(
-        parse(options.strategy), model, optimizer, ctx, num_microbatches=options.accumulate
-    ) as optimizer:
+    with geartrain.attach(parse(options.strategy), model, optimizer, ctx, num_microbatches=options.accumulate):
         for step in range(options.steps):
             optimizer.zero_grad()
             for _ in range(options.accumulate):

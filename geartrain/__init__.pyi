@@ -1,7 +1,6 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
 from .attach import attach as attach
-from .attach import attached as attached
 from .cli.doctor.doctor import doctor as doctor
 from .cli.doctor.report import DoctorReport as DoctorReport
 from .comm.codecs.base import Codec as Codec
@@ -146,6 +145,7 @@ from .training.core.strategy import Strategy as Strategy
 from .training.muon import MuonWithAdamW as MuonWithAdamW
 from .training.results.run_result import RunResult as RunResult
 from .training.task.definition import Task as Task
+from .training.user_loop.job import AttachedJob as AttachedJob
 from .tuning.auto.strategy import Auto as Auto
 from .tuning.compare.compare import compare as compare
 from .tuning.compare.comparison import Comparison as Comparison

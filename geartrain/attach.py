@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from types import TracebackType
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
+from geartrain.runtime.init import init
 from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
@@ -21,62 +21,68 @@ from geartrain.training.core.hooks import TrainingLoop, hint_if_slow
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
 from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.core.strategy import Requirements, Strategy
-from geartrain.training.user_loop.attached_strategy import AttachedStrategy
-from geartrain.training.user_loop.choice import ChoosesStrategy
-from geartrain.training.user_loop.elastic_loop import ElasticUserLoop
+from geartrain.training.user_loop.combined_optimizer import CombinedOptimizer, separate_optimizers
 from geartrain.training.user_loop.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
-from geartrain.training.user_loop.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
+from geartrain.training.user_loop.job import AttachedJob
+from geartrain.training.user_loop.optimizer_wrapper import innermost_optimizer
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
+from geartrain.training.user_loop.step_driver import StepDriver
 from geartrain.training.user_loop.wrappers import check_model_not_distributed, check_optimizer_not_distributed
 
 _HINT_PATIENCE_SECONDS = 5.0
 
 
 def attach(
-    strategy: Strategy,
-    model: nn.Module,
-    optimizer: Optimizer,
-    ctx: Context,
+    strategy: Strategy | str,
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: Optimizer | Sequence[Optimizer],
+    ctx: Context | None = None,
     *,
+    schedulers: Sequence[Any] = (),
+    scaler: GradScaler | None = None,
+    state: Sequence[Any] = (),
     num_microbatches: int = 1,
     batch_weight: Callable[[], float] | None = None,
     skip_unused: bool = False,
     last_backward: Callable[[], bool] | None = None,
-) -> AbstractContextManager[Optimizer]:
-    """Train `model` across all workers inside a `with` block, without changing the training loop.
+) -> AttachedJob:
+    """Train `model` across all workers until `job.finish()`, without changing the body of the training loop.
 
         g <- sum_i weight_i * g_i      at the end of backward, before clipping and the step; weight_i = 1 / W
 
     With every strategy, gradients are final after `backward()`, and weights after `step()`.
 
-    On entry, worker 0 broadcasts its parameters, buffers and optimizer state. As with DistributedDataParallel, each
-    worker loads its own batches and computes the mean loss over them. With gradient accumulation, the loop divides the
-    loss by the number of accumulation steps, as it would in a single process.
+    Worker 0 first broadcasts its parameters, buffers and optimizer state. `job.shard` then divides each batch among the
+    workers. On a fixed cluster, each may instead load its own batches, as with DistributedDataParallel. The loop
+    computes a mean loss, and divides it by the number of accumulation steps, as it would in a single process.
 
     Each `optimizer.step()` ends a step in the run record, so the loop should not mark steps itself. In addition to the
-    strategy's own communication, entering the block costs one broadcast of the model and two all-gathers of at most 40
+    strategy's own communication, attaching costs one broadcast of the model and two all-gathers of at most 40
     bytes.
 
     If `fully_shard` has sharded the model over a mesh of only some workers, each such mesh is a replica, and the
     strategy runs between the ranks that hold the same shard. W is then the number of replicas, and only backward passes
     that reduce gradients count as micro-batches.
 
-    After `init(join=...)`, the strategy also exchanges with the workers of the other nodes. The loop should then
-    run until `attached(optimizer).step` is its number of steps, because a node that joins skips the earlier ones.
-    So must a loop whose strategy has `period_seconds`, with which a slow worker skips steps.
+    With `GEARTRAIN_JOIN` or after `init(join=...)`, this launch is one node of an elastic job. The loop must then get
+    its steps from `job.shard` or `job.steps`, because a node that joins skips the earlier ones.
 
     Models or optimizers that already communicate, and optimizers that step during backward are rejected. Of the
     strategies that exchange gradients, only `ddp` accepts sparse ones. Batch norm statistics are not synchronized.
 
     Args:
-        strategy: An attachable strategy.
-        model: Module holding every parameter that the optimizer trains. Its state dict keys do not change.
-        optimizer: The loop's optimizer. Its parameter groups, state and names do not change.
-        ctx: The context returned by `geartrain.init()`.
-        num_microbatches: Backward passes per optimizer step. Only the last one communicates.
+        strategy: An attachable strategy, or a string such as "diloco:period=50".
+        model: The module or modules that hold every trained parameter. Their state dict keys do not change.
+        optimizer: The loop's optimizer, or all of them. If any other updates the model, `RunError` is raised.
+        ctx: The context returned by `geartrain.init()`, which is called by default.
+        schedulers: The learning rate schedulers. They are part of `job.state_dict()`, and are sent to nodes that join.
+        scaler: The loop's `GradScaler`. Each node of an elastic job may have its own, or none.
+        state: Other objects with `state_dict` and `load_state_dict` to save and send, such as a moving average.
+        num_microbatches: Backward passes per optimizer step. Only the last one communicates. This and `last_backward`
+            are read from an optimizer that Accelerate has prepared.
         batch_weight: Returns this worker's fraction of the global batch; called once per step, during the last backward
-            pass. Use it when local batch sizes differ; the default is 1 / W. The fractions must sum to 1, or `RunError`
+            pass. For own batches of unequal size; the default is 1 / W. The fractions must sum to 1, or `RunError`
             is raised. Adds an 8-byte all-gather per step.
         last_backward: Called once per backward pass; returns whether it is the last of its step. Use it when the number
             of accumulation steps varies, e.g. at the end of an epoch. All workers must return the same value. By
@@ -84,142 +90,122 @@ def attach(
         skip_unused: If True, a parameter that no worker used keeps `grad=None`, so the optimizer skips it. Adds an
             all-reduce of one byte per parameter tensor. If False, its gradient is zero.
 
-    Returns:
-        A context manager that yields the optimizer to step with: `optimizer` itself, or a wrapper if the strategy
-        controls the optimizer step.
-
     Raises:
         StrategyError: If the strategy, model and optimizer are incompatible.
 
     Example:
-        with attach(parse("ddp"), model, optimizer, ctx) as optimizer:
+        job = attach("auto", model, optimizer, schedulers=[scheduler])
+        loader = job.shard(loader)
+        for epoch in job.epochs(3):
             for inputs, targets in loader:
-                optimizer.zero_grad()
-                loss_of(model(inputs), targets).backward()
-                optimizer.step()
+                ...  # unchanged
+        job.finish()
     """
-    if not isinstance(strategy, Strategy):
-        raise StrategyError(
-            f"attach expects a strategy object, got {strategy!r}.\n"
-            "  pass one like geartrain.DiLoCo(period=50), or convert a string with geartrain.strategies.parse"
-        )
+    strategy = _resolve_strategy(strategy)
     if batch_weight is not None and not callable(batch_weight):
         raise StrategyError(
             "batch_weight must be a function that returns this worker's fraction of the global batch, "
             f"got {batch_weight!r}.\n"
             "  omit it if all local batches have the same size, or pass batch_weight=lambda: local_size / global_size"
         )
+    if not isinstance(model, nn.Module):
+        model = nn.ModuleList(model)
+    user_optimizers = _as_list(optimizer)
+    combined_optimizer = _combine_optimizers(user_optimizers)
+    accumulation = getattr(user_optimizers[0], "gradient_state", None)  # Accelerate's
+    if accumulation is not None and num_microbatches == 1:
+        num_microbatches = accumulation.num_steps
+        last_backward = last_backward or (lambda: bool(accumulation.sync_gradients))
+    ctx = ctx or init()
 
-    @contextmanager
-    def block(ctx: Context, prepared: Strategy) -> Iterator[Optimizer]:
+    with ExitStack() as cleanup:
+        prepared = cleanup.enter_context(strategy.prepare_user_model(model))
         replicas = sharded_replica_context(strategy, model, ctx)
-        ctx = replicas or ctx
-
-        def equal_batch_weight() -> float:
-            return 1 / ctx.num_workers
-
-        get_batch_weight: Callable[[], float] = equal_batch_weight
-        if batch_weight is not None:
-            get_batch_weight = ValidatedBatchWeight(batch_weight, ctx)
-        user_optimizer = unwrap_optimizer(optimizer)  # an earlier attach block may have wrapped it
+        strategy_ctx = replicas or ctx
         loop = TrainingLoop(
             model=model,
-            optimizer=innermost_optimizer(user_optimizer),
+            optimizer=combined_optimizer,
             num_microbatches=num_microbatches,
-            batch_weight=get_batch_weight,
+            batch_weight=_batch_weight_or_equal(batch_weight, strategy_ctx),
             skip_unused=skip_unused,
         )
-        _check_attachable(strategy, loop, ctx, on_shards=replicas is not None)
-        check_same_configuration(str(strategy), loop, ctx)
-        broadcast_initial_state(loop, ctx)
-        dispatcher = HookDispatcher(loop, ctx, last_backward)
+        _check_attachable(strategy, loop, strategy_ctx, on_shards=replicas is not None)
+        check_same_configuration(str(strategy), loop, strategy_ctx)
+        broadcast_initial_state(loop, strategy_ctx)
+
+        dispatcher = HookDispatcher(loop, strategy_ctx, last_backward, scaler)
         if replicas is None:
             step_hooks = prepared.attach(ctx, dispatcher.strategy_loop)
             hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
         else:
-            step_hooks = attach_to_shards(prepared, ctx, dispatcher.strategy_loop)
+            step_hooks = attach_to_shards(prepared, replicas, dispatcher.strategy_loop)
+        cleanup.callback(step_hooks.close)
+        if step_hooks.owns_step:
+            _check_can_own_step(strategy, user_optimizers)
+        cleanup.callback(dispatcher.close)
+        dispatcher.register_hooks(step_hooks, user_optimizers)
 
-        def get_strategy() -> Strategy | None:
-            return step_hooks.chosen if isinstance(step_hooks, ChoosesStrategy) else strategy
-
-        elastic_loop = None
-        if ctx.elastic is not None:
-            elastic_loop = ElasticUserLoop(ctx.elastic, model, loop.optimizer, get_strategy)
-        try:
-            dispatcher.register_hooks(step_hooks, user_optimizer, elastic_loop)
-            if ctx.elastic is not None and get_strategy() and not ctx.elastic.has_membership:
-                raise unsupported_strategy_error(strategy)
-            if step_hooks.owns_step and user_optimizer is not loop.optimizer:
-                raise StrategyError(
-                    f"{strategy.name} and {type(user_optimizer).__name__} both control when the optimizer steps.\n"
-                    "  pass the unwrapped optimizer to attach, or use a strategy like ddp"
-                )
-            yield dispatcher.optimizer_wrapper or user_optimizer
-            dispatcher.loaded_weights.notify_strategy()
-            if dispatcher.skipper is not None:
-                dispatcher.skipper.finish()
-            # Not after an error: it may wait for workers that have failed.
-            if elastic_loop is None:
-                step_hooks.finish()
-            else:
-                elastic_loop.finish(step_hooks.finish)
-        finally:
-            if elastic_loop is not None:
-                elastic_loop.close()
-            dispatcher.close()
-            step_hooks.close()
-
-    @contextmanager
-    def block_with_prepared_model() -> Iterator[Optimizer]:
-        with strategy.prepare_user_model(model) as prepared, block(ctx, prepared) as stepped_optimizer:
-            yield stepped_optimizer
-
-    return _AttachContextManager(block_with_prepared_model())
+        driver = _create_driver(strategy, dispatcher, ctx, ctx.num_workers // strategy_ctx.num_workers)
+        cleanup.callback(driver.close)
+        job = AttachedJob(driver, scaler, cleanup.pop_all())
+        cleanup.callback(job.close)
+        job.register(schedulers=_as_list(schedulers), state=_as_list(state))
+        cleanup.pop_all()
+    return job
 
 
-class _AttachContextManager(AbstractContextManager[Optimizer]):
-    """The single-use context manager that `attach` returns.
+def _resolve_strategy(strategy: object) -> Strategy:
+    if isinstance(strategy, str):
+        from geartrain.strategies import parse
 
-    It warns if it is never entered, since the workers would then train without synchronizing.
-    """
-
-    def __init__(self, block: AbstractContextManager[Optimizer]) -> None:
-        self._block = block
-        self._entered = False
-
-    def __enter__(self) -> Optimizer:
-        if self._entered:
-            raise StrategyError("this attach(...) block was already used; call attach(...) again")
-        self._entered = True
-        return self._block.__enter__()
-
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool | None:
-        return self._block.__exit__(exc_type, error, trace)
-
-    def __del__(self) -> None:
-        if not self._entered:
-            warnings.warn(
-                "attach(...) without `with` does nothing: write `with geartrain.attach(...) as optimizer:` around the "
-                "training loop",
-                RuntimeWarning,
-                stacklevel=2,
-            )
+        return parse(strategy)
+    if not isinstance(strategy, Strategy):
+        raise StrategyError(
+            f"attach expects a strategy, got {strategy!r}.\n"
+            '  pass one like geartrain.DiLoCo(period=50), or a string like "auto"'
+        )
+    return strategy
 
 
-def attached(optimizer: Optimizer) -> AttachedStrategy:
-    """Return the strategy that is attached to `optimizer`.
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, Sequence) else [value]
 
-    Include its `state_dict()` in your checkpoints.
 
-    Raises:
-        StrategyError: If called outside the `attach` block.
-    """
-    loop = ATTACHED_LOOPS.find_loop(innermost_optimizer(optimizer))
-    if loop is None:
-        raise StrategyError("this optimizer is not attached; call this inside the `with attach(...)` block")
-    return loop.attached_strategy
+def _combine_optimizers(user_optimizers: Sequence[Optimizer]) -> Optimizer:
+    optimizers = [innermost_optimizer(optimizer) for optimizer in user_optimizers]
+    if not optimizers or len(set(optimizers)) < len(optimizers):
+        raise StrategyError("attach expects one or more optimizers, each of them once")
+    if len(optimizers) == 1:
+        return optimizers[0]
+    return CombinedOptimizer(optimizers)
+
+
+def _batch_weight_or_equal(batch_weight: Callable[[], float] | None, ctx: Context) -> Callable[[], float]:
+    if batch_weight is None:
+        return lambda: 1 / ctx.num_workers
+    return ValidatedBatchWeight(batch_weight, ctx)
+
+
+def _create_driver(strategy: Strategy, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> StepDriver:
+    if ctx.elastic is None:
+        return StepDriver(dispatcher, ctx, replica_size)
+    from geartrain.training.user_loop.elastic_driver import ElasticStepDriver
+
+    return ElasticStepDriver(dispatcher, ctx, replica_size, strategy)
+
+
+def _check_can_own_step(strategy: Strategy, user_optimizers: Sequence[Optimizer]) -> None:
+    if len(user_optimizers) > 1:
+        raise StrategyError(
+            f"{strategy.name} decides when the optimizer steps, so it needs one, got {len(user_optimizers)}.\n"
+            "  use one optimizer with parameter groups, or a strategy like ddp or diloco"
+        )
+    [optimizer] = user_optimizers
+    if optimizer is not innermost_optimizer(optimizer):
+        raise StrategyError(
+            f"{strategy.name} and {type(optimizer).__name__} both control when the optimizer steps.\n"
+            "  pass the unwrapped optimizer to attach, or use a strategy like ddp"
+        )
 
 
 def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on_shards: bool = False) -> None:
@@ -247,9 +233,12 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
         )
     if not on_shards:
         check_model_not_distributed(model)
-    check_optimizer_not_distributed(optimizer)
-    if ctx.num_workers > 1:  # each would choose its step size and number of backward passes from its own loss
-        reject_lbfgs(optimizer)
+    optimizers = separate_optimizers(optimizer)
+    for part in optimizers:
+        check_optimizer_not_distributed(part)
+        # Each worker would choose its step size and number of backward passes from its own loss.
+        if ctx.num_workers > 1 or ctx.elastic is not None:
+            reject_lbfgs(part)
     parameters = trainable_parameters(model)
     if not parameters:
         raise StrategyError("the model has no parameter that requires a gradient; nothing would be trained")
@@ -259,10 +248,10 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
         raise StrategyError(
             f"the optimizer has {len(foreign_params)} parameter(s) that are not in the model and would not be "
             "synchronized.\n"
-            "  attach one module that contains all of them, or attach each module separately with its own optimizer"
+            "  pass all modules: attach(strategy, [first, second], optimizer)"
         )
-    if any(obj in ATTACHED_LOOPS for obj in [optimizer, *parameters]):
-        raise StrategyError("a strategy is already attached to this model or optimizer; leave its `with` block first")
+    if any(obj in ATTACHED_LOOPS for obj in [*optimizers, *parameters]):
+        raise StrategyError("a strategy is already attached to this model or optimizer; call job.finish() first")
 
 
 def _not_attachable_error(strategy: Strategy, num_workers: int) -> StrategyError:

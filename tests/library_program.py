@@ -89,8 +89,9 @@ def attached_loop(ctx, name, checkpoint_file, resume):
         fully_shard(model, mesh=mesh["shard"])
         strategy = parse("ddp")
 
-    with gt.attach(strategy, model, build_optimizer(model), ctx) as optimizer:
-        stateful = [model, optimizer, gt.attached(optimizer)]
+    optimizer = build_optimizer(model)
+    with gt.attach(strategy, model, optimizer, ctx) as job:
+        stateful = [model, optimizer, job]
         first_step = 0
         if resume:
             first_step = RESUME_STEP

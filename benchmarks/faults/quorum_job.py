@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from geartrain.runtime.quorum.lighthouse import import_torchft
 from pyroute2 import IPRoute
 
 from benchmarks.faults.nodes import RENDEZVOUS_ADDRESS, Node, append_output_to, reap, send_signal
-from geartrain.runtime.quorum.lighthouse import import_torchft
 
 LIGHTHOUSE = f"{RENDEZVOUS_ADDRESS}:29510"
 WORKER = Path(__file__).with_name("quorum_worker.py")

@@ -38,6 +38,7 @@ class JobSpec(Message):
         recipe: A description or checksum of each thing that must be equal on all nodes, by its name.
         batch: The global batch size, or None if each node loads its own batches.
         microbatch: If the loss couples its samples, the size of which shares are multiples. It is not compared.
+        loader_batch: The batch size of a script's loader, of which a step may accumulate several.
         steps: The length of the job, or None if only the loop knows it.
         steps_per_epoch: For showing progress, if it is known. It is not compared.
         repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
@@ -48,6 +49,7 @@ class JobSpec(Message):
     recipe: Recipe = {}
     batch: PositiveInt | None = None
     microbatch: PositiveInt | None = None
+    loader_batch: PositiveInt | None = None
     steps: NonNegativeInt | None = None
     steps_per_epoch: float | None = None
     repeats_steps: bool = False
@@ -113,6 +115,8 @@ class Report(Message):
         max_share: The most samples of a global batch that it can take, if there is a limit.
         is_finite: Whether its own contribution was finite.
         projections: Random projections of the state that should be equal on all nodes.
+        has_overflow: Whether its script's loss scaler has overflowed. It has then sent zeros, and all skip the step.
+        data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
         value: Its argument of `ElasticNode.all_gather`.
     """
 
@@ -126,6 +130,8 @@ class Report(Message):
     max_share: NonNegativeInt | None = None
     is_finite: bool = True
     projections: tuple[float, ...] = ()
+    has_overflow: bool = False
+    data_checksum: tuple[int, int] | None = None
     value: JsonValue = None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
@@ -10,14 +11,18 @@ from typing import Any, Literal
 
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.trainer.call import _call_strategy_hook
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.written_files import remove_written_files
+from geartrain.integrations.job_steps import JobSteps
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
 from geartrain.runtime.init import script_node
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.user_loop.job import AttachedJob
+from geartrain.training.user_loop.sharded_loader import LoadedStep
 
 StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
 
@@ -30,16 +35,21 @@ class GeartrainStrategy(DDPStrategy):
 
     Processes, devices, samplers and metrics work as with DDP, and the LightningModule needs no changes. Gradient
     accumulation, clipping, schedulers, callbacks and checkpoints are supported. If the strategy has state, it is saved
-    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`. After `geartrain.init(join=...)`, it trains as one node
-    of that job.
+    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`.
+
+    With `GEARTRAIN_JOIN`, it is one node of an elastic job, and takes a share of each step's samples. The node that
+    creates the job defines the global batch, including accumulation. Others' batch sizes limit their micro-batches.
+    Lightning then counts one batch per step, and `training_step` is called for each micro-batch.
 
     Args:
         strategy: An attachable `Strategy`, or its string form.
         skip_unused: Like DDP's `find_unused_parameters`; see `geartrain.attach`.
+        local_data: In an elastic job, each node has its own dataset, and counts by its size.
+        coupled_loss: The loss compares the samples of a batch, as with in-batch negatives, so nodes take whole batches.
         process_group_backend, timeout, start_method: See Lightning's `DDPStrategy`.
 
     Raises:
-        StrategyError: For a non-attachable strategy or multiple optimizers.
+        StrategyError: For a non-attachable strategy.
 
     Example:
         trainer = Trainer(accelerator="gpu", devices=8, strategy=GeartrainStrategy("diloco:period=50"))
@@ -50,6 +60,8 @@ class GeartrainStrategy(DDPStrategy):
         strategy: str | Strategy,
         *,
         skip_unused: bool = False,
+        local_data: bool = False,
+        coupled_loss: bool = False,
         process_group_backend: str | None = None,
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
@@ -58,6 +70,12 @@ class GeartrainStrategy(DDPStrategy):
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._sync_control = _BackwardSyncControl()
         self._validation = ExitStack()
+        self._local_data = local_data
+        self._coupled_loss = coupled_loss
+        self._restore = ExitStack()
+        self._job_steps: JobSteps | None = None  # while it trains in an elastic job
+        self._loaded_step: LoadedStep | None = None
+        self._accumulation = 1
 
     def configure_ddp(self) -> None:
         """Skip wrapping the model in DDP, because the geartrain strategy does all communication."""
@@ -66,26 +84,20 @@ class GeartrainStrategy(DDPStrategy):
         """Attach the strategy, now that the weights and optimizer are initialized or restored."""
         super().on_train_start()
         trainer = self.lightning_module.trainer
-        self._loop.attach_strategy(
+        job = self._loop.attach_strategy(
             self.lightning_module,
             self.optimizers,
             num_microbatches=trainer.accumulate_grad_batches,
             last_backward=lambda: not self._sync_control.accumulating,
+            schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
+            max_grad_norm=trainer.gradient_clip_val or None,
         )
+        total_steps = trainer.estimated_stepping_batches
+        if self._job_steps is not None:
+            self._connect(job, self._job_steps)
         if trainer.ckpt_path is not None:
             self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path))
-        schedules = trainer.lr_scheduler_configs
-        if script_node() is not None and any(schedule.interval != "step" for schedule in schedules):
-            raise StrategyError(
-                "in an elastic job, nodes end their epochs at different steps, so per-epoch schedules would diverge\n"
-                '  give the scheduler "interval": "step"'
-            )
-        schedulers = [schedule.scheduler for schedule in schedules]
-        self._loop.share_progress(trainer.global_step, schedulers, trainer.estimated_stepping_batches)
-
-    @property
-    def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        return _with_seed_of_node(super().distributed_sampler_kwargs)
+        self._loop.set_progress(trainer.global_step // len(self.optimizers), total_steps)
 
     def block_backward_sync(self) -> AbstractContextManager[None]:
         """Mark the backward passes inside this block as gradient accumulation, so that they do not synchronize."""
@@ -103,32 +115,135 @@ class GeartrainStrategy(DDPStrategy):
                 return unread_losses.pop()
             return closure()
 
-        result = super().optimizer_step(self._loop.optimizer or optimizer, get_loss, model, **options)
-        self._follow_job()
-        return result
+        return super().optimizer_step(optimizer, get_loss, model, **options)
 
-    def _follow_job(self) -> None:
-        """Move a trainer that has joined a job on to its step, and stop it when the job has ended."""
-        node = script_node()
-        if node is None or self._loop.optimizer is None:
-            return
+    # --- elastic jobs ---
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
         trainer = self.lightning_module.trainer
-        epoch_loop = trainer.fit_loop.epoch_loop
-        if self.lightning_module.automatic_optimization:
-            progress = epoch_loop.automatic_optimization.optim_progress.optimizer.step
-        else:
-            progress = epoch_loop.manual_optimization.optim_step_progress
-        progress.total.completed = self._loop.step - 1  # Lightning has yet to count this one
-        if node.final_step is not None or 0 < trainer.estimated_stepping_batches <= self._loop.step:
-            trainer.should_stop = True
+        if trainer.state.fn == "fit" and script_node() is not None:
+            self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
+            self._accumulation = trainer.accumulate_grad_batches
+            self._set_while_training(trainer, "accumulate_grad_batches", 1)
+
+    def _set_while_training(self, owner: object, name: str, value: Any) -> None:
+        self._restore.callback(setattr, owner, name, getattr(owner, name))
+        setattr(owner, name, value)
+
+    def process_dataloader(self, dataloader: object) -> object:
+        """In an elastic job, replace the training loader by the job's steps."""
+        trainer = self.lightning_module.trainer
+        if not trainer.training or script_node() is None:
+            return dataloader
+        if self._job_steps is not None or trainer.reload_dataloaders_every_n_epochs:
+            raise StrategyError(
+                "an elastic job divides one training loader, but this trainer has several or reloads it.\n"
+                "  combine the datasets, and leave out reload_dataloaders_every_n_epochs"
+            )
+        job_steps = JobSteps(
+            dataloader,
+            self._accumulation if self.lightning_module.automatic_optimization else None,
+            on_step=self._begin_loaded_step,
+            local_data=self._local_data,
+            coupled_loss=self._coupled_loss,
+        )
+        job_steps.source.exhausts_sampler = job_steps.source.loader.num_workers > 0  # as under Lightning's own loop
+        self._set_while_training(self, "_job_steps", job_steps)
+        self._set_while_training(self, "_loaded_step", None)
+        for name in ("limit_train_batches", "val_check_interval"):  # an integer counts batches
+            if isinstance(getattr(trainer, name), int):
+                self._set_while_training(trainer, name, math.ceil(getattr(trainer, name) / self._accumulation))
+        return job_steps
+
+    def _connect(self, job: AttachedJob, job_steps: JobSteps) -> None:
+        fit_loop = self.lightning_module.trainer.fit_loop
+        epoch_loop = fit_loop.epoch_loop
+        job_steps.connect(job)
+        # A node that joins gets `global_step` from these.
+        job.register(
+            state=[epoch_loop.automatic_optimization.optim_progress, epoch_loop.manual_optimization.optim_step_progress]
+        )
+        fit_loop._data_fetcher.prefetch_batches = 0  # the next share is not known before this step has ended
+        iter(fit_loop._data_fetcher)
+        job_steps.on_job_end = self._stop
+
+    def _stop(self) -> None:
+        trainer = self.lightning_module.trainer
+        trainer.should_stop = True
+        self._set_while_training(trainer.fit_loop, "min_epochs", 0)
+        self._set_while_training(trainer.fit_loop.epoch_loop, "min_steps", None)
+
+    def _begin_loaded_step(self, step: LoadedStep) -> Any:
+        """Move Lightning's counters to the job's position, and return the first micro-batch."""
+        assert self._loop.job is not None, "the steps come from it"
+        self._loaded_step = step
+        fit_loop = self.lightning_module.trainer.fit_loop
+        skipped_epochs = step.epoch - fit_loop.epoch_progress.current.processed
+        batches = fit_loop.epoch_loop.batch_progress
+        for name in ("ready", "started", "processed", "completed"):
+            for counter in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
+                setattr(counter, name, getattr(counter, name) + skipped_epochs)
+            setattr(batches.current, name, step.index)
+            setattr(batches.total, name, self._loop.job.step)
+        fit_loop.epoch_loop._batches_that_stepped = self._loop.job.step
+        fit_loop._data_fetcher.fetched = step.index
+        return step.batches[0]
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        super().on_train_batch_start(batch, batch_idx)
+        if self._loaded_step is not None and self._loaded_step.ends_epoch:
+            self.lightning_module.trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+
+    def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **options: Any) -> Any:
+        """Run backward. In an elastic job, then run forward and backward for the step's other micro-batches."""
+        job = self._loop.job
+        step = self._loaded_step
+        if job is None or step is None or not self.lightning_module.automatic_optimization:
+            return super().backward(closure_loss, optimizer, *args, **options)
+        mean_loss: Any = 0
+        for index, batch in enumerate(step.batches):
+            loss = closure_loss if index == 0 else self._microbatch_loss(batch, step.index)
+            loss = loss * step.factors[index] / len(step.batches)
+            mean_loss = mean_loss + loss.detach()
+            is_last = index == len(step.batches) - 1
+            if is_last:
+                job.observe(mean_loss)
+            with self._sync_control.no_backward_sync(self.lightning_module, enabled=not is_last):
+                # Lightning divides by the full accumulation, even in the shorter last step of an epoch.
+                super().backward(loss * step.accumulated_fraction, optimizer, *args, **options)
+        return closure_loss
+
+    def _microbatch_loss(self, batch: Any, batch_index: int) -> Any:
+        module = self.lightning_module
+        trainer = module.trainer
+        batch = self.precision_plugin.convert_input(batch)
+        batch = self.batch_to_device(module._on_before_batch_transfer(batch))
+        trainer._logger_connector.on_batch_start(batch)  # logged means are weighted by its size
+        arguments = trainer.fit_loop.epoch_loop._build_kwargs({}, batch, batch_index)
+        output = _call_strategy_hook(trainer, "training_step", *arguments.values())
+        return output["loss"] if isinstance(output, Mapping) else output
 
     def on_exception(self, exception: BaseException) -> None:
-        """Save a checkpoint if this node has left its job, because the job is lost or after SIGTERM."""
         super().on_exception(exception)
-        node = script_node()
-        if node is not None and node.has_left and self._loop.optimizer is not None:
+        job = self._loop.job
+        if job is not None and job.ctx.elastic is not None and self.lightning_module.trainer.received_sigterm:
+            # Lightning stops between two steps, before the node has seen the request to leave.
+            job.driver.begin_step()
+            self._finish()
+
+    def _finish(self) -> None:
+        """Detach the strategy. A node that has left its job first saves a checkpoint."""
+        job = self._loop.job
+        if job is not None and job.ctx.elastic is not None and job.ctx.elastic.has_left:
             trainer = self.lightning_module.trainer
             trainer.save_checkpoint(Path(trainer.default_root_dir, LEFT_JOB_CHECKPOINT))
+        try:
+            self._loop.detach_strategy()
+        finally:
+            self._loop.abort()
+
+    # --- validation and checkpoints ---
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
@@ -140,19 +255,20 @@ class GeartrainStrategy(DDPStrategy):
 
     def on_train_end(self) -> None:
         super().on_train_end()
-        self._loop.detach_strategy()
+        self._finish()
 
     def teardown(self) -> None:
         """Detach the strategy. Lightning also calls this after errors."""
         self._validation.close()
         self._loop.abort()
+        self._restore.close()
         super().teardown()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the weights to checkpoint: those used for validation, averaged over workers if replicas differ."""
         with self._loop.use_synchronized_model():
             state: dict[str, Any] = super().lightning_module_state_dict()
-            if self._loop.optimizer is not None and self.is_global_zero:  # the block ends before the state is written
+            if self._loop.job is not None and self.is_global_zero:  # the block ends before the state is written
                 for key, value in state.items():
                     if isinstance(value, Tensor):
                         state[key] = value.to("cpu", copy=True)
@@ -173,6 +289,8 @@ class GeartrainStrategy(DDPStrategy):
 
 class GeartrainFabricStrategy(FabricDDPStrategy):
     """The Lightning Fabric counterpart of `GeartrainStrategy`. Call `finish()` after training.
+
+    In an elastic job, divide the data with `fabric.strategy.job.shard(loader)` in place of `setup_dataloaders`.
 
     Args:
         strategy, skip_unused, process_group_backend, timeout, start_method: See `GeartrainStrategy`.
@@ -201,8 +319,11 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         self._optimizers: list[Optimizer] = []
 
     @property
-    def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        return _with_seed_of_node(super().distributed_sampler_kwargs)
+    def job(self) -> AttachedJob:
+        """The result of `geartrain.attach` for the models and optimizers that have been set up."""
+        if self._loop.job is None:
+            raise StrategyError("there is no job yet; call fabric.setup(model, optimizer) first")
+        return self._loop.job
 
     def setup_module(self, module: nn.Module) -> nn.Module:
         """Return the module without a DDP wrapper, because the geartrain strategy does all communication."""
@@ -210,15 +331,15 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         return module
 
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
-        """Attach the strategy to the optimizer and the module that has its parameters."""
+        """Attach the strategy to all optimizers so far, and to the modules that have their parameters."""
+        if not any(_is_trained_by(module, optimizer) for module in self._modules):
+            raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
         self._optimizers.append(optimizer)
-        first_param = optimizer.param_groups[0]["params"][0]
-        for module in self._modules:
-            if any(first_param is parameter for parameter in module.parameters()):
-                self._model = module
-                self._attach_strategy()
-                return optimizer
-        raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
+        trained = [module for module in self._modules if any(_is_trained_by(module, each) for each in self._optimizers)]
+        self._model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
+        self._loop.abort()
+        self._attach_strategy()
+        return optimizer
 
     def _attach_strategy(self) -> None:
         self._loop.attach_strategy(
@@ -227,9 +348,6 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
             num_microbatches=1,
             last_backward=lambda: not self._backward_sync_control.accumulating,
         )
-
-    def optimizer_step(self, optimizer: Optimizer, **options: Any) -> Any:
-        return super().optimizer_step(self._loop.optimizer or optimizer, **options)
 
     def finish(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
@@ -250,9 +368,10 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
 
     def load_checkpoint(self, path: str | Path, state: Any = None, *options: Any, **named: Any) -> Any:
         remainder = super().load_checkpoint(path, state, *options, **named)
-        if isinstance(state, Mapping) and self._loop.optimizer is not None:  # otherwise nothing is restored
-            self._loop.abort()
-            self._attach_strategy()
+        if isinstance(state, Mapping) and self._loop.job is not None:  # otherwise nothing is restored
+            if self.job.step > 0:  # drop the state of the steps so far
+                self._loop.abort()
+                self._attach_strategy()
             self._loop.load_strategy_state(_strategy_state_folder(path))
         return remainder
 
@@ -272,10 +391,9 @@ class _BackwardSyncControl:
             self.accumulating = previous
 
 
-def _with_seed_of_node(sampler_options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a `DistributedSampler`, such that the nodes of an elastic job read different samples."""
-    node = script_node()
-    return sampler_options if node is None else {**sampler_options, "seed": node.seed}
+def _is_trained_by(module: nn.Module, optimizer: Optimizer) -> bool:
+    first_parameter = optimizer.param_groups[0]["params"][0]
+    return any(first_parameter is parameter for parameter in module.parameters())
 
 
 def _strategy_state_folder(checkpoint: str | Path) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,15 +14,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.attach import attach, attached
+from geartrain.attach import attach
 from geartrain.common.errors import StrategyError
 from geartrain.integrations.strategy_state import StrategyStateStore
 from geartrain.run import arguments
-from geartrain.runtime.init import init
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.user_loop.choice import ChoosesStrategy
+from geartrain.training.user_loop.elastic_driver import ElasticStepDriver
+from geartrain.training.user_loop.job import PROGRESS_KEY, AttachedJob
 
 STATE_FOLDER_SUFFIX = ".geartrain"
 """Suffix of the folder, next to or inside a library's checkpoint, that holds the strategy's state."""
@@ -37,7 +37,7 @@ class TrainingLoopAdapter:
 
     Attributes:
         strategy: The parsed strategy.
-        optimizer: The optimizer to step with while the strategy is attached, otherwise None.
+        job: The result of `attach` while the strategy is attached, otherwise None.
     """
 
     def __init__(self, strategy: str | Strategy, *, skip_unused: bool = False) -> None:
@@ -47,9 +47,8 @@ class TrainingLoopAdapter:
                 f"{self.strategy} lets a slow worker skip steps, but this library logs, evaluates and saves at fixed "
                 "ones.\n  leave out period_seconds, or use geartrain.train or geartrain.attach"
             )
-        self.optimizer: Optimizer | None = None
+        self.job: AttachedJob | None = None
         self._skip_unused = skip_unused
-        self._attach_block = ExitStack()
         self._swapped: list[tuple[Tensor, Tensor]] | None = None  # model tensors, each with its other value
 
     def attach_strategy(
@@ -59,55 +58,52 @@ class TrainingLoopAdapter:
         *,
         num_microbatches: int,
         last_backward: Callable[[], bool],
-    ) -> None:
+        schedulers: Sequence[Any] = (),
+        max_grad_norm: float | None = None,
+    ) -> AttachedJob:
         """Attach the strategy. Call on all workers once the initial weights and optimizer state are loaded.
 
         Args:
-            model, num_microbatches, last_backward: See `geartrain.attach`.
-            optimizers: The library's optimizers. There must be exactly one.
+            model, optimizers, num_microbatches, last_backward: See `geartrain.attach`.
+            schedulers, max_grad_norm: For an elastic job, which compares them between nodes.
         """
-        if len(optimizers) != 1:
-            raise StrategyError(
-                f"{self.strategy.name} supports only one optimizer, but the model has {len(optimizers)}.\n"
-                "  train all parameters with one optimizer, in groups if they need options of their own"
-            )
-        ctx = init()
-        attach_context = attach(
+        job = attach(
             self.strategy,
             model,
-            optimizers[0],
-            ctx,
+            optimizers,
             num_microbatches=num_microbatches,
             skip_unused=self._skip_unused,
             last_backward=last_backward,
         )
-        self.optimizer = self._attach_block.enter_context(attach_context)
-        self._ctx = ctx
+        if isinstance(job.driver, ElasticStepDriver):
+            job.register(schedulers=schedulers)
+            job.driver.max_grad_norm = max_grad_norm
+        self.job = job
+        self._ctx = job.ctx
         self._model = model
-        self._step_hooks = attached(self.optimizer).step_hooks
+        self._optimizer = job.driver.dispatcher.strategy_loop.optimizer
+        self._step_hooks = job.step_hooks
+        return job
 
     @property
     def _replicas_can_differ(self) -> bool:
         return self.strategy.effect in ("local", "gossip") or not self._step_hooks.sums_gradients
 
-    def share_progress(self, step: int, schedulers: Sequence[Any], total_steps: float) -> None:
-        """Tell an elastic job how many steps the library has taken, and which schedulers follow them.
+    def set_progress(self, step: int, total_steps: float) -> None:
+        """Tell the job how many steps the library has taken, unless a checkpoint has done so.
 
         Args:
             total_steps: The length of the training, on which a choice of strategy depends. Not finite, or not
                 positive, if the library does not know it.
         """
-        assert self.optimizer is not None, "the strategy is attached"
-        if isinstance(self._step_hooks, ChoosesStrategy) and 0 < total_steps < math.inf:
-            self._step_hooks.remaining_steps = int(total_steps) - step
-        attached(self.optimizer).step = step
-        attached(self.optimizer).share(*schedulers)
-
-    @property
-    def step(self) -> int:
-        """See `AttachedStrategy.step`."""
-        assert self.optimizer is not None, "the strategy is attached"
-        return attached(self.optimizer).step
+        assert self.job is not None, "the strategy is attached"
+        driver = self.job.driver
+        if not driver.position.is_restored:
+            driver.step = step
+            if driver.plan.steps_per_epoch:
+                driver.position.epoch, driver.position.index = divmod(step, driver.plan.steps_per_epoch)
+        if 0 < total_steps < math.inf:
+            driver.set_length(int(total_steps))
 
     @contextmanager
     def use_synchronized_model(self) -> Iterator[None]:
@@ -117,10 +113,10 @@ class TrainingLoopAdapter:
         Parameters are averaged if they may have diverged, and buffers are worker 0's, as with DDP. Afterwards each
         worker has its own replica again, so training is not affected.
         """
-        if self.optimizer is None or self._swapped is not None:  # not attached, or nested in another such block
+        if self.job is None or self._swapped is not None:  # not attached, or nested in another such block
             yield
             return
-        attached(self.optimizer).wait_for_transfers()
+        self._step_hooks.wait_for_transfers()
         self._swapped = self._synchronized_model_tensors()
         self._swap_local_and_synchronized_weights()
         try:
@@ -157,18 +153,18 @@ class TrainingLoopAdapter:
 
     def detach_strategy(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
-        if self.optimizer is not None:
-            self._attach_block.close()
+        if self.job is not None:
+            self.job.finish()
             # A callback may have loaded each worker's own moving average after the last synchronization.
             for tensor, value in self._synchronized_model_tensors():
                 tensor.copy_(value)
-        self.optimizer = None
+        self.job = None
 
     def abort(self) -> None:
         """Detach the strategy after a failure, without communicating. Does nothing after `detach_strategy`."""
-        self.optimizer = None
-        # Leaving the block with an error skips `StepHooks.finish`, which would communicate.
-        self._attach_block.__exit__(RuntimeError, RuntimeError("training was aborted"), None)
+        if self.job is not None:
+            self.job.close()
+        self.job = None
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
 
@@ -178,16 +174,19 @@ class TrainingLoopAdapter:
         The library must save its own checkpoint inside `use_synchronized_model`. It holds only that model and
         worker 0's optimizer, so if replicas diverge, each worker also saves its own here.
         """
-        if self.optimizer is None:
+        if self.job is None:
             return
         with self.use_synchronized_model():
             # The store hashes the synchronized weights, which the library saves. The state holds this worker's own.
             store = StrategyStateStore(folder, self._ctx, self.strategy, self._model)
             self._swap_local_and_synchronized_weights()
             try:
-                state: dict[str, Any] = {"hooks": attached(self.optimizer).state_dict()}
+                state: dict[str, Any] = {"hooks": self.job.state_dict()}
+                progress = state["hooks"].pop(PROGRESS_KEY)
+                if self.job.driver.num_ended_steps or self._ctx.elastic is not None:  # or the library has the position
+                    state[PROGRESS_KEY] = progress
                 if self._replicas_can_differ:
-                    state.update(model=self._model.state_dict(), optimizer=self.optimizer.state_dict())
+                    state.update(model=self._model.state_dict(), optimizer=self._optimizer.state_dict())
                 if any(state.values()):
                     store.write(state)
                 else:
@@ -203,12 +202,11 @@ class TrainingLoopAdapter:
         Raises:
             StrategyError: If the state is incomplete, damaged, or from another strategy or checkpoint.
         """
-        if self.optimizer is None:
+        if self.job is None:
             return
-        attached_strategy = attached(self.optimizer)
         state = StrategyStateStore(folder, self._ctx, self.strategy, self._model).read()
         if state is None:
-            if attached_strategy.state_dict():
+            if self._step_hooks.state_dict():
                 warnings.warn(
                     f"there is no state of {self.strategy.name} in {str(folder)!r}, so the strategy restarts from "
                     "the weights of the checkpoint",
@@ -218,6 +216,8 @@ class TrainingLoopAdapter:
         with report_invalid_state(folder):
             if "model" in state:
                 self._model.load_state_dict(state["model"])
-                self.optimizer.load_state_dict(state["optimizer"])
+                self._optimizer.load_state_dict(state["optimizer"])
             if state["hooks"]:
-                attached_strategy.load_state_dict(state["hooks"])
+                self.job.load_state_dict(state["hooks"])
+            if PROGRESS_KEY in state and (self.job.driver.plan.batch or self._ctx.elastic is not None):
+                self.job.driver.load_state_dict(state[PROGRESS_KEY])

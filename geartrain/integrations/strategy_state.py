@@ -25,6 +25,7 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
+from geartrain.training.user_loop.job import PROGRESS_KEY
 
 logger = logging.getLogger(__name__)
 
@@ -129,7 +130,10 @@ class StrategyStateStore:
         if len(saved) == ctx.num_workers:
             return dict(states[ctx.rank])
         with report_invalid_state(self._folder):
-            return self._strategy.reshard_state(states, ctx.rank, ctx.num_workers)
+            state = dict(self._strategy.reshard_state(states, ctx.rank, ctx.num_workers))
+        if PROGRESS_KEY in states[0]:  # it is equal on all workers
+            state[PROGRESS_KEY] = states[0][PROGRESS_KEY]
+        return state
 
     def _read_and_verify_state(self, folder: Path) -> dict[str, Any]:
         path = folder / _MANIFEST_FILE

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
 
 from geartrain.common.errors import StrategyError
+from geartrain.integrations.job_steps import JobSteps
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
 from geartrain.runtime.init import script_node
-from geartrain.training.core.elastic import ElasticNode
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.user_loop.elastic_driver import ElasticStepDriver
+from geartrain.training.user_loop.job import AttachedJob
+from geartrain.training.user_loop.sharded_loader import LoadedStep
 
 
 class GeartrainTrainer(Trainer):
@@ -20,11 +25,17 @@ class GeartrainTrainer(Trainer):
 
     This is a subclass because the Trainer wraps the model in DDP before any callback runs. To combine it with another
     Trainer subclass, list it first among the bases. If the strategy has state, checkpoints contain a `.geartrain`
-    folder. After `geartrain.init(join=...)`, it trains as one node of that job.
+    folder.
+
+    With `GEARTRAIN_JOIN`, it is one node of an elastic job, and takes a share of each step's samples. The node that
+    creates the job defines the global batch, including accumulation. Others' batch sizes limit their micro-batches.
 
     Args:
         strategy: An attachable `Strategy`, or its string form. Other arguments are passed to `Trainer`.
         skip_unused: Like `ddp_find_unused_parameters`; see `geartrain.attach`.
+        local_data: In an elastic job, each node has its own dataset, and counts by its size. Requires `max_steps`.
+        coupled_loss: The loss compares the samples of a batch, as with in-batch negatives, so nodes take whole batches.
+            The default is True for sentence-transformers.
 
     Raises:
         StrategyError: For a non-attachable strategy, FSDP, DeepSpeed or `auto_find_batch_size`.
@@ -36,7 +47,21 @@ class GeartrainTrainer(Trainer):
             pass
     """
 
-    def __init__(self, *args: Any, strategy: str | Strategy, skip_unused: bool = False, **options: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        strategy: str | Strategy,
+        skip_unused: bool = False,
+        local_data: bool = False,
+        coupled_loss: bool | None = None,
+        **options: Any,
+    ) -> None:
+        if coupled_loss is None:
+            coupled_loss = any(base.__module__.startswith("sentence_transformers.") for base in type(self).__mro__)
+        self._local_data = local_data
+        self._coupled_loss = coupled_loss
+        self._job_steps: JobSteps | None = None  # while it trains in an elastic job
+        self._loaded_step: LoadedStep | None = None
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._checkpoint: str | None = None
         super().__init__(*args, **options)
@@ -55,57 +80,125 @@ class GeartrainTrainer(Trainer):
     def train(self, *args: Any, **options: Any) -> Any:
         """Run `Trainer.train`. Afterwards all workers have the same model."""
         self._checkpoint = None
-        node = script_node()
-        if node is not None:
-            self._follow_job(node)
-        try:
+        with ExitStack() as self._restore:
+            self._restore.callback(self._loop.abort)
             output = super().train(*args, **options)
-            self._detach_strategy()
+            self._loop.detach_strategy()
             return output
-        finally:
-            self._loop.abort()
 
-    def _follow_job(self, node: ElasticNode) -> None:
-        if self.args.load_best_model_at_end:
-            raise StrategyError(
-                "in an elastic job, each node has its own checkpoints, so load_best_model_at_end would give them "
-                "different models; leave it out"
-            )
-        self.args.data_seed = node.seed  # or all nodes would read the same samples
-        self.accelerator.dataloader_config.data_seed = node.seed
-        self.pop_callback(_ElasticCallback)
-        self.add_callback(_ElasticCallback(self._loop, node))
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
+        """Return the batches of a step. The first call attaches the strategy, after any checkpoint has been loaded."""
+        job = self._loop.job or self._attach_strategy()
+        if self._job_steps is None:
+            return super().get_batch_samples(epoch_iterator, num_batches, device)
+        step = next(epoch_iterator, None)
+        self._loaded_step = step
+        self._move_to_step(job.step)
+        if step is None:
+            if job.driver.has_ended:
+                self.control.should_training_stop = True
+                self.control.should_save = job.ctx.elastic is not None and job.ctx.elastic.has_left
+            return [], None
+        counted = [batch for batch, factor in zip(step.batches, step.factors, strict=True) if factor > 0]
+        _, num_items = super().get_batch_samples(iter(counted), len(counted), device)
+        return step.batches[:1], num_items  # `training_step` runs the others too
 
-    def training_step(self, model: nn.Module, *args: Any, **options: Any) -> Any:
-        """Run a training step. The first call attaches the strategy, after any checkpoint has been loaded."""
-        if self._loop.optimizer is None:
-            self._attach_strategy()
-        return super().training_step(model, *args, **options)
+    def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        """Run forward and backward. In an elastic job, do so for all of this worker's micro-batches of the step."""
+        job = self._loop.job
+        step = self._loaded_step
+        if job is None or step is None:
+            return super().training_step(model, inputs, num_items_in_batch)
 
-    def _attach_strategy(self) -> None:
-        self._loop.attach_strategy(
+        factors = step.factors
+        if num_items_in_batch is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False:
+            # The micro-batches' losses add up to this worker's mean over its tokens.
+            job.set_loss_denominator(num_items_in_batch)
+            factors = [float(factor > 0) for factor in factors]
+            if num_items_in_batch == 0:
+                num_items_in_batch = num_items_in_batch + 1
+        self.current_gradient_accumulation_steps = len(step.batches)
+        total_loss: Any = 0
+        for index, batch in enumerate(step.batches):
+            self.accelerator.sync_gradients = index == len(step.batches) - 1
+            job.driver.dispatcher.scale_gradients(factors[index])
+            loss: Tensor = super().training_step(model, batch, num_items_in_batch)
+            total_loss = total_loss + factors[index] * loss
+            if index > 0:
+                self.current_flos += float(self.floating_point_ops(batch))
+        job.observe(total_loss)
+        return total_loss
+
+    def _attach_strategy(self) -> AttachedJob:
+        job = self._loop.attach_strategy(
             self.model,
             [self.optimizer.optimizer],
             num_microbatches=self.args.gradient_accumulation_steps,
             last_backward=lambda: self.accelerator.sync_gradients,
+            schedulers=[self.lr_scheduler],
+            max_grad_norm=self.args.max_grad_norm or None,
         )
+        job.driver.dispatcher.user_optimizers = [self.optimizer]
+        if self._job_steps is not None:
+            self._job_steps.connect(job)
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
-        self._loop.share_progress(self.state.global_step, [self.lr_scheduler], self.state.max_steps)
-        # The Trainer steps Accelerate's wrapper, so replace the optimizer inside it. Unlike an assignment,
-        # `__setstate__` also renews the `step` methods that it keeps for a gradient scaler.
-        self._original_optimizer = self.optimizer.optimizer
-        self.optimizer.__setstate__({"optimizer": self._loop.optimizer})
-
-    def _detach_strategy(self) -> None:
-        if self._loop.optimizer is not None:
-            self._loop.detach_strategy()
-            self.optimizer.__setstate__({"optimizer": self._original_optimizer})
+        self._loop.set_progress(self.state.global_step, self.state.max_steps)
+        # Accelerate's wrapper keeps the `step` method for a gradient scaler, and the strategy may have replaced it.
+        self.optimizer.__setstate__({})
+        return job
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
         """Evaluate or predict with the same weights on all workers, temporarily averaging replicas that differ."""
         with self._loop.use_synchronized_model():
             return super().evaluation_loop(*args, **options)
+
+    # --- elastic jobs ---
+
+    def get_train_dataloader(self) -> Any:
+        """Return the training loader, or while training in an elastic job, the job's steps."""
+        loader = super().get_train_dataloader()
+        if not self.is_in_train or script_node() is None:
+            return loader
+        if hasattr(self.args, "steps_per_generation"):
+            raise StrategyError(
+                f"{type(self).__name__} keeps generated samples across steps, so an elastic job cannot divide its "
+                "batches.\n  train it on a fixed cluster with torchrun"
+            )
+        job_steps = JobSteps(
+            loader,
+            self.args.gradient_accumulation_steps,
+            on_step=lambda step: step,
+            local_data=self._local_data,
+            coupled_loss=self._coupled_loss,
+        )
+        self._set_while_training(self, _job_steps=job_steps, _loaded_step=None)
+        # The job accumulates, finds the position in the data, and weights the workers by their tokens.
+        self._set_while_training(
+            self.args, gradient_accumulation_steps=1, ignore_data_skip=True, average_tokens_across_devices=False
+        )
+        self.add_callback(_EpochCallback(self._loop))
+        self._restore.callback(self.remove_callback, _EpochCallback)
+        return job_steps
+
+    def get_total_train_batch_size(self, args: Any) -> Any:
+        """Return the global batch size."""
+        if self._job_steps is None:
+            return super().get_total_train_batch_size(args)
+        return self._job_steps.batch_size
+
+    def _set_while_training(self, owner: object, **values: Any) -> None:
+        for name, value in values.items():
+            self._restore.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+
+    def _move_to_step(self, step: int) -> None:
+        """Skip the steps that the job has taken without this node, and keep them out of the logged mean losses."""
+        skipped = step - self.state.global_step
+        self.state.global_step = step
+        for name in ("_globalstep_last_logged", "_initial_global_step"):
+            if hasattr(self, name):
+                setattr(self, name, getattr(self, name) + skipped)
 
     # --- overrides of private Trainer methods ---
 
@@ -130,22 +223,23 @@ class GeartrainTrainer(Trainer):
 
     def _load_best_model(self) -> None:
         """Finish the strategy before loading the best model, so that in-flight updates cannot modify it."""
-        self._detach_strategy()
-        super()._load_best_model()
+        job = self._loop.job
+        if job is not None and isinstance(job.driver, ElasticStepDriver):  # another node may have a better one
+            score = self.state.best_metric if self.args.greater_is_better else -self.state.best_metric
+            job.driver.best_checkpoint = (float(score), super()._load_best_model)
+            self._loop.detach_strategy()
+        else:
+            self._loop.detach_strategy()
+            super()._load_best_model()
 
 
-class _ElasticCallback(TrainerCallback):
-    """Moves a Trainer that has joined a job on to its step, and stops it when the job has ended or is lost."""
+class _EpochCallback(TrainerCallback):
+    """Shows the job's epoch, where the Trainer would count from this node's first step."""
 
-    def __init__(self, loop: TrainingLoopAdapter, node: ElasticNode) -> None:
+    def __init__(self, loop: TrainingLoopAdapter) -> None:
         self._loop = loop
-        self._node = node
-
-    def on_optimizer_step(self, args: Any, state: Any, control: Any, **options: Any) -> None:
-        state.global_step = self._loop.step - 1  # the Trainer has yet to count this one
 
     def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
-        if self._node.has_left:
-            control.should_save = True
-        if self._node.has_left or self._node.final_step is not None:
-            control.should_training_stop = True
+        job = self._loop.job
+        if job is not None and job.driver.plan.steps_per_epoch:
+            state.epoch = job.step / job.driver.plan.steps_per_epoch

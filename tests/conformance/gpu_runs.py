@@ -184,7 +184,8 @@ def run_attached(strategy, workers, device):
         loss.backward()
         return loss
 
-    with geartrain.attach(strategy, model, task.build_optimizer(model), ctx) as optimizer:
+    optimizer = task.build_optimizer(model)
+    with geartrain.attach(strategy, model, optimizer, ctx):
         for _ in range(STEPS):
             batch = batches.take().to(ctx.device)
             optimizer.step(closure)

@@ -43,7 +43,7 @@ def plan_tutorial(runner):
 
 
 def own_loop_guide(runner):
-    runner.run(Example("command", "torchrun --nproc-per-node 2 loop.py 4 runs/uninterrupted"))
+    runner.run(Example("command", "torchrun --nproc-per-node 2 resumable.py 4 runs/uninterrupted"))
     resumed = torch.load("runs/loop/model.pt")
     torch.testing.assert_close(resumed, torch.load("runs/uninterrupted/model.pt"), rtol=0, atol=0)
 

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from geartrain.runtime.quorum.lighthouse import Lighthouse
+from geartrain.runtime.quorum.membership import TorchftQuorum
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.runtime.quorum.lighthouse import Lighthouse
-from geartrain.runtime.quorum.membership import TorchftQuorum
 from geartrain.runtime.real.context import RealContext
 from tests.conformance.gpu_runs import before
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus

@@ -11,9 +11,9 @@ from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 
 import pytest
+from geartrain.runtime.quorum.lighthouse import loopback_lighthouse
 
 from benchmarks.common.results import ROOT
-from geartrain.runtime.quorum.lighthouse import loopback_lighthouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.multi, pytest.mark.timeout(900)]
 

@@ -12,7 +12,6 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import geartrain
-from geartrain.strategies import parse
 
 
 def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
@@ -25,19 +24,17 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
     model = accelerator.prepare_model(model, evaluation_mode=strategy != "torch-ddp")  # in this mode without DDP
     optimizer, data, schedule = accelerator.prepare(optimizer, data, schedule)
-    block = nullcontext(optimizer)
+    block = nullcontext()
     if strategy != "torch-ddp":
-        block = geartrain.attach(
-            parse(strategy), model, optimizer, geartrain.init(), last_backward=lambda: accelerator.sync_gradients
-        )
+        block = geartrain.attach(strategy, model, optimizer)
     state, losses, first = folder / f"{accelerator.process_index}.pt", [], 0
-    with block as optimizer:
+    with block as job:
         if checkpoint:
             saved = torch.load(state)
             model.load_state_dict(saved["model"])
             optimizer.load_state_dict(saved["optimizer"])
             schedule.load_state_dict(saved["schedule"])
-            geartrain.attached(optimizer).load_state_dict(saved["strategy"])
+            job.load_state_dict(saved["strategy"])
             losses, first = saved["losses"], 1
         for epoch in range(first, epochs):
             data.set_epoch(epoch)
@@ -55,7 +52,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
             losses.append(accelerator.reduce(total).item())
             if strategy != "torch-ddp" and epoch == 0:
                 folder.mkdir(parents=True, exist_ok=True)
-                strategy_state = geartrain.attached(optimizer).state_dict()
+                strategy_state = job.state_dict()
                 parts = {"model": model, "optimizer": optimizer, "schedule": schedule}
                 states = {name: part.state_dict() for name, part in parts.items()}
                 torch.save({**states, "strategy": strategy_state, "losses": losses[:1]}, state)

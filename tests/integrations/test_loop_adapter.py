@@ -57,13 +57,13 @@ def weights(model):
 def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
     def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
-        with geartrain.attach(parse(strategy), model, optimizer, ctx) as stepper:
-            run_steps(model, stepper, ctx, range(5))
+        with geartrain.attach(parse(strategy), model, optimizer, ctx):
+            run_steps(model, optimizer, ctx, range(5))
         expected = weights(model)
 
         model, optimizer = make_model_and_optimizer(ctx)
         loop = begin_loop(strategy, model, optimizer)
-        run_steps(model, loop.optimizer, ctx, range(2))
+        run_steps(model, optimizer, ctx, range(2))
         with loop.use_synchronized_model():
             loop.save_strategy_state(tmp_path / "state")
             of_library = deepcopy([model.state_dict(), optimizer.state_dict()])
@@ -75,7 +75,7 @@ def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
         optimizer.load_state_dict(of_library[1])
         loop = begin_loop(strategy, model, optimizer)
         loop.load_strategy_state(tmp_path / "state")
-        run_steps(model, loop.optimizer, ctx, range(2, 5))
+        run_steps(model, optimizer, ctx, range(2, 5))
         loop.detach_strategy()
         return expected, weights(model)
 
@@ -93,7 +93,7 @@ def train_and_save(folder, strategy="diloco:period=3", saved=None, workers=2):
         try:
             if saved:
                 loop.load_strategy_state(folder)
-            run_steps(model, loop.optimizer, ctx, range(2))
+            run_steps(model, optimizer, ctx, range(2))
             with loop.use_synchronized_model():
                 loop.save_strategy_state(folder)
                 state = deepcopy(model.state_dict())
@@ -135,13 +135,6 @@ def test_a_strategy_that_cannot_be_attached_raises():
         run(lambda ctx: begin_loop("parameter_server", *make_model_and_optimizer(ctx)))
 
 
-def test_multiple_optimizers_raise():
-    with pytest.raises(StrategyError, match="the model has 2"):
-        TrainingLoopAdapter("ddp").attach_strategy(
-            nn.Linear(1, 1), [None, None], num_microbatches=1, last_backward=lambda: True
-        )
-
-
 def test_missing_strategy_state_warns(tmp_path):
     def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
@@ -159,7 +152,7 @@ def test_kept_weights_get_no_last_update(strategy, workers):
     def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
         loop = begin_loop(strategy, model, optimizer)
-        run_steps(model, loop.optimizer, ctx, range(3))
+        run_steps(model, optimizer, ctx, range(3))
         model.bias.data.fill_(2 * ctx.rank + 1)
         loop.detach_strategy()
         return model.bias.tolist()

@@ -76,9 +76,9 @@ def train_attached(name, text):
     def main(ctx):
         @contextlib.contextmanager
         def wrap(model, optimizer, num_microbatches=1):
-            with gt.attach(parse(text), model, optimizer, ctx, num_microbatches=num_microbatches) as stepper:
-                keeps_gradients.append(gt.attached(stepper).consumes_gradients)
-                yield model, stepper
+            with gt.attach(parse(text), model, optimizer, ctx, num_microbatches=num_microbatches) as job:
+                keeps_gradients.append(job.step_hooks.consumes_gradients)
+                yield model, optimizer
 
         return RECIPES[name]().train(wrap, ctx.rank, ctx.num_workers)
 

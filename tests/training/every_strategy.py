@@ -29,10 +29,10 @@ def train(ctx, strategy):
         loss.backward()
         return loss
 
-    with geartrain.attach(strategy, model, optimizer, ctx) as stepper:
+    with geartrain.attach(strategy, model, optimizer, ctx):
         before = closure().item()
         for _ in range(40):
-            stepper.step(closure)
+            optimizer.step(closure)
     with torch.no_grad():
         after = nn.functional.mse_loss(model(inputs), inputs.sum(1, keepdim=True).sin()).item()
     return before, after, sum(parameter.double().sum().item() for parameter in model.parameters())

@@ -102,19 +102,17 @@ class UserLoop:
         optimizer = self.optimizer(model)
         names = list(model.state_dict())
         norms: list[float] = []
-        with self.attached(model, optimizer, ctx) as stepper:
-            scheduler = torch.optim.lr_scheduler.StepLR(stepper, 2, 0.5)
+        with self.attached(model, optimizer, ctx):
+            scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
             for step in range(self.steps):
-                norms.append(self.step(ctx, wrapped, stepper, step))
+                norms.append(self.step(ctx, wrapped, optimizer, step))
                 scheduler.step()
-            state = stepper.state_dict()
-        same = stepper is optimizer
+            state = optimizer.state_dict()
         return {
             "weights": [p.detach().clone() for p in model.parameters()],
             "buffers": [b.clone() for b in model.buffers()],
             "norms": norms,
             "names": names == list(model.state_dict()),
-            "same": same,
             "state": sorted(state),
             "hooks": count_hooks(model, optimizer),
             "rates": [group["lr"] for group in optimizer.param_groups],
@@ -133,7 +131,7 @@ class UserLoop:
 
     def attached(self, model: nn.Module, optimizer: torch.optim.Optimizer, ctx: Context) -> Any:
         if self.strategy in ("torch-ddp", "none"):
-            return contextlib.nullcontext(optimizer)
+            return contextlib.nullcontext()
         weight = (lambda: batch_fraction(ctx.rank, ctx.num_workers)) if self.weighted else None
         return geartrain.attach(
             parse(self.strategy),

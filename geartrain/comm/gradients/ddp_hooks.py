@@ -88,11 +88,8 @@ class DDPHooks(GradientSyncHooks):
         self._applied_weight = 1.0
         self._loss: Tensor | None = None
         self._members: Members | None = None
-        self._forward_hook = None
         if self._members_can_change:
             self._membership = ctx.membership(self)
-            if overlap and self._is_user_loop:
-                self._forward_hook = loop.model.register_forward_pre_hook(_BeforeForward(self))
         else:
             self._members = Members(group=ctx.workers, nodes=ctx.nodes[: ctx.num_workers])
 
@@ -174,6 +171,8 @@ class DDPHooks(GradientSyncHooks):
         optimizer_step()
 
     def _begin_sync(self) -> None:
+        if self._is_user_loop:  # Its forward passes need not belong to a step.
+            self.before_forward()
         super()._begin_sync()
         self._applied_weight = 1.0
         if self.needs_own_weight and isinstance(self._loop, TaskLoop):
@@ -362,8 +361,6 @@ class DDPHooks(GradientSyncHooks):
 
     def close(self) -> None:
         self._reducer.close()
-        if self._forward_hook is not None:
-            self._forward_hook.remove()
         if self._moved_momentum is not None:
             self._moved_momentum.restore()
 
@@ -400,20 +397,6 @@ class _ExchangeState(BucketExchange):
         self._reducer.load_state_dict({**state, "residuals": residuals["reducer"]})
         for tensor, saved in zip(self._velocities + self._sums, residuals["velocities"] + state["sums"], strict=True):
             tensor.copy_(saved)
-
-
-class _BeforeForward:
-    """A forward pre-hook that opens the round in a user's loop, so that the exchange can overlap with backward."""
-
-    def __init__(self, hooks: DDPHooks | None = None) -> None:
-        self._hooks = hooks
-
-    def __call__(self, module: nn.Module, inputs: object) -> None:
-        if self._hooks is not None and module.training and torch.is_grad_enabled():
-            self._hooks.before_forward()
-
-    def __reduce__(self) -> tuple[Callable[[], _BeforeForward], tuple[()]]:
-        return _BeforeForward, ()  # A copy of the model, such as a moving average, opens no rounds.
 
 
 def _optimizer_state_as_lists(optimizer: Optimizer) -> dict[str, Any]:

@@ -78,7 +78,7 @@ class AdaScale(Strategy):
 
     Use it to keep a learning rate and schedule that were tuned for one worker's micro-batch when you add workers. The
     task's schedule advances by tau, the scale-invariant steps, and training ends when tau reaches `steps`. Without a
-    schedule, all `steps` are run. In your own loop, tau is `attached(optimizer).progress`. If gradients hardly differ,
+    schedule, all `steps` are run. In your own loop, tau is `job.step_hooks.progress`. If gradients hardly differ,
     the gain stays near 1 and more workers do not help. The gain also scales weight decay. It is meant for SGD.
 
     Example:

@@ -99,7 +99,7 @@ class DASO(ScheduledLocalSGD):
     Use it with several devices per machine on fast links and a slow network between machines, with delay = ceil(A /
     t_c). With one worker per machine it is dasgd. A merge loses part of the progress of the last `delay` steps: keep
     the delay short compared with the period. In your own loop, `steps_per_epoch` needs the loss of every step:
-    `geartrain.attached(optimizer).observe(loss)`. Batch-norm statistics stay local to each worker, and the optimizer's
+    `job.observe(loss)`. Batch-norm statistics stay local to each worker, and the optimizer's
     state to each machine.
 
     Example:
@@ -383,7 +383,7 @@ class DASOHooks(LocalSGDHooks):
         if self._loss is None:
             raise StrategyError(
                 f"{self._daso} adapts to the loss, but the training loop did not report it.\n"
-                "  call geartrain.attached(optimizer).observe(loss) in every step, or leave out steps_per_epoch"
+                "  call job.observe(loss) in every step, or leave out steps_per_epoch"
             )
         mean = self._loss / (self._daso.steps_per_epoch * self._ctx.num_workers)
         dist.all_reduce(mean, group=self._ctx.workers)

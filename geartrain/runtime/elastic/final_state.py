@@ -15,11 +15,16 @@ from geartrain.training.core.elastic import ElasticLoop
 logger = logging.getLogger(__name__)
 
 
-def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
+def agree_on_final_tensors(
+    loop: ElasticLoop, weight: float, group: dist.ProcessGroup, source: int | None = None
+) -> dict[str, Tensor]:
     """Return the job's value of each of `loop.tensors()` that differs between the members.
 
     Floating-point buffers, such as batch-norm statistics, belong to each replica, and are averaged by `weight`.
     Parameters should be equal, so they never are: the most senior member's count, with a warning.
+
+    Args:
+        source: The group rank that has loaded the final model, if one has. All values are then its own.
 
     Raises:
         RuntimeError: If a member is lost.
@@ -28,7 +33,8 @@ def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.Process
     frozen = {name for name, parameter in parameters.items() if not parameter.requires_grad}
     tensors = {name: tensor for name, tensor in loop.tensors().items() if name not in frozen}
     names = _differing_names(tensors, group)
-    if drifted := [name for name in names if name in parameters]:
+    drifted = [name for name in names if name in parameters]
+    if drifted and source is None:
         logger.warning(
             "%d parameter(s) differ between the nodes, such as %s; the final model has those of the most senior node",
             len(drifted),
@@ -36,12 +42,14 @@ def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.Process
         )
 
     buffers = {name: tensors[name] for name in names if name not in parameters and tensors[name].is_floating_point()}
+    if source is not None:
+        buffers = {}
     values = weighted_means(buffers, weight, group)
     works = []
     for name in names:
         if name not in buffers:
             values[name] = tensors[name].detach().to("cpu", copy=True)
-            works.append(group.broadcast(values[name], 0))
+            works.append(group.broadcast(values[name], source or 0))
     for work in works:
         work.wait()
     return values

@@ -32,7 +32,7 @@ from geartrain.runtime.elastic.final_state import agree_on_final_tensors, weight
 from geartrain.runtime.elastic.group import ElasticGroup
 from geartrain.runtime.elastic.invite import Invite
 from geartrain.runtime.elastic.monitor import NodeMonitor, WatchedExchange
-from geartrain.runtime.elastic.presence import MeasuringPlan, Peers, worker_address
+from geartrain.runtime.elastic.presence import BatchProposal, MeasuringPlan, Peers, worker_address
 from geartrain.runtime.elastic.protocol import (
     FINISH,
     CommitAction,
@@ -85,6 +85,7 @@ class _Decision(Message):
     download: StateRoute | None = None
     job: JobSpec | None = None
     plan: MeasuringPlan | None = None
+    proposal: BatchProposal | None = None
 
 
 @dataclass(eq=False)
@@ -197,6 +198,18 @@ class JobNode(ElasticNode):
     def find_job(self) -> JobSpec | None:
         return self._decide(partial(self._poll_rendezvous, self._create_rendezvous(), measures=False)).job
 
+    def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:
+        rendezvous = self._create_rendezvous()
+        own = BatchProposal(time=time.time(), batch=batch, loader_batch=loader_batch)
+
+        def poll() -> _Decision:
+            proposal = rendezvous.poll_batch(own)
+            return _Decision(action="wait" if proposal is None else "found", proposal=proposal)
+
+        agreed = self._decide(poll).proposal
+        assert agreed is not None, "a node that has not joined raises instead of leaving"
+        return agreed.batch, agreed.loader_batch
+
     def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
         rendezvous = self._create_rendezvous()
         try:
@@ -293,7 +306,7 @@ class JobNode(ElasticNode):
         # Sets, because nodes may have different numbers of workers.
         all_shapes = sorted({worker_shapes for worker_shapes, _ in workers})
         all_values = sorted({worker_values for _, worker_values in workers})
-        return _digest(all_shapes), _digest([all_values, loop.step])
+        return _digest(all_shapes), _digest([all_values, loop.step, loop.order_checksum])
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -310,6 +323,25 @@ class JobNode(ElasticNode):
             self._assignment = replace(self._assignment, step=step)
         self._is_in_step = True
         return self._assignment
+
+    def stand_by(self, steps: int, speed: float | None) -> bool:
+        assert self.record is not None, "this node is a member"
+        others = [member.id for member in self.record.members if member.stop > member.start]
+        if len(others) < self._min_nodes:
+            return False
+        if self._workers.rank == 0:
+            logger.warning("This node cannot make the job faster, so it stands by for up to %d steps", steps)
+        self._is_in_step = False
+        self._complete_open_round()
+        self._assignment = None
+        self._peers.update(node=self._peers.own.node.replace(speed=speed))
+        until_step = self._loop.step + steps
+
+        def poll() -> _Decision:
+            return _Decision(action="found" if self._protocol.poll_standby(until_step, others) else "wait")
+
+        self._decide(poll, is_in_round=False)
+        return True
 
     def _has_all_steps(self) -> bool:
         return self._loop.spec.steps is not None and self._loop.step >= self._loop.spec.steps
@@ -696,10 +728,14 @@ class JobNode(ElasticNode):
         purpose = f"{FINISH} with the final model"
         while (record := self._open_round(purpose)) is not None:
             exchange, members = self._open_round_exchange(record, purpose)
+            source = None
+            for position, member in enumerate(record.members):
+                if member.id == self._loop.final_source:
+                    source = members.nodes.index(position)
             tensors = {}
             report = None
             with suppress(RuntimeError):
-                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members.group)
+                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members.group, source)
                 report = Report()
             if self._finish_exchange(exchange, report, ends_job=True):
                 self._loop.load_tensors(tensors)

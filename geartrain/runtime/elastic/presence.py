@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any
 
-from pydantic import ValidationError
+from pydantic import PositiveInt, ValidationError
 
 from geartrain.common.job_record import Identifier, Member, Message, State
 from geartrain.runtime.elastic.transport import Transport
@@ -31,6 +31,14 @@ class MeasuringPlan(Message):
     nodes: tuple[Member, ...]
 
 
+class BatchProposal(Message):
+    """The batch sizes for a job that does not exist yet; see `JobSpec`. The one with the earliest Unix time counts."""
+
+    time: float
+    batch: PositiveInt
+    loader_batch: PositiveInt
+
+
 class Presence(Message):
     """The payload of a node's heartbeats.
 
@@ -45,6 +53,7 @@ class Presence(Message):
         round_id, purpose: Its open round, and what it exchanges in it.
         download, closed_uploads: Its request for the state, and the last requests that it no longer serves.
         is_choosing, measuring: Whether it needs a strategy for a job that does not exist yet, and how it finds one.
+        proposal: The batch sizes with which it would create the job.
         has_left: Whether it is about to disconnect.
     """
 
@@ -63,6 +72,7 @@ class Presence(Message):
     closed_uploads: tuple[Identifier, ...] = ()
     is_choosing: bool = False
     measuring: MeasuringPlan | None = None
+    proposal: BatchProposal | None = None
     has_left: bool = False
 
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import lru_cache
 from typing import Literal
@@ -177,6 +177,23 @@ class Participant:
             return "wait"
         return "train"
 
+    def poll_standby(self, until_step: int, others: Collection[str]) -> bool:
+        """Stay out of the job while the members `others` do its work. Return True once this node should come back."""
+        record = self._read()
+        if record is None:
+            return False
+        self._stop_waiting()
+        has_lost_member = any(record.member(other) is None for other in others) or self.peers.failed(record.members)
+        if record.is_finished or record.step >= until_step or has_lost_member:
+            return True
+        own = record.member(self._id)
+        if own is None:
+            return False
+        if own.stop > own.start or len(record.members) <= self._min_nodes:
+            return True
+        self._write(record.without(self._id))
+        return False
+
     def _can_train_offline(self) -> bool:
         """Return whether the server is unreachable, but this node can compute up to its next round."""
         record = self.latest
@@ -309,6 +326,10 @@ class Participant:
             step = max(step, acknowledgement.step)
 
         now = time.time()
+        with_same_data = rules.evict_for_other_data(record, reports, now)
+        if len(with_same_data.members) < len(record.members):
+            self._write(_after_removal(with_same_data))
+            return
         reviewed, is_accepted = rules.review_round(record, reports, now)
         if not is_accepted:
             self._write(_after_removal(reviewed) if len(reviewed.members) < len(record.members) else reviewed)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from geartrain.common.job_record import JobRecord
-from geartrain.runtime.elastic.presence import MeasuringPlan, Peers
+from geartrain.runtime.elastic.presence import BatchProposal, MeasuringPlan, Peers
 from geartrain.runtime.elastic.protocol import JobLostError, parse_record, random_id
 from geartrain.runtime.elastic.transport import Transport
 
@@ -49,6 +49,17 @@ class JobRendezvous:
             return False
         # Any other node is about to create or restore the record.
         return all(peer.is_choosing for peer in self._peers.alive().values())
+
+    def poll_batch(self, own: BatchProposal) -> BatchProposal | None:
+        """Return the batch sizes of the job, or else those of the first node that has proposed any."""
+        self.poll_job()
+        if self.job is not None:
+            spec = self.job.spec
+            return own.replace(batch=spec.batch or own.batch, loader_batch=spec.loader_batch or own.loader_batch)
+        proposals = [peer.proposal for peer in self._peers.alive().values() if peer.proposal is not None]
+        earliest = min([own, *proposals], key=lambda proposal: proposal.time)
+        self._peers.announce(proposal=earliest)
+        return earliest if self._peers.has_discovered_all() else None
 
     def poll_plan(self) -> MeasuringPlan | None:
         """Return the nodes to measure with, once they are known. The one with the lowest ID proposes them."""

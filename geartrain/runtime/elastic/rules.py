@@ -34,6 +34,23 @@ def review_round(record: JobRecord, reports: Mapping[str, Report], now: float) -
     return record, True
 
 
+def evict_for_other_data(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
+    """Return the record without the members whose loader gave another global batch than a more senior one's."""
+    expected: dict[int, int] = {}
+    for member in record.members:
+        reported = reports[member.id].data_checksum
+        if reported is None:
+            continue
+        step, checksum = reported
+        if expected.setdefault(step, checksum) != checksum:
+            detail = (
+                f"its loader gave other samples than the job's in step {step + 1}; seed the dataset and its sampler "
+                "equally on all nodes, and read a stream with the same num_workers"
+            )
+            record = record.without(member.id).with_event("evicted", member, now, detail)
+    return record
+
+
 def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, now: float) -> JobRecord:
     """Return the record with the statistics of a round that is being committed, and that moves the job to `step`."""
     accepted = [reports[member.id] for member in record.members if not member.strikes]

@@ -54,6 +54,7 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
         loss_denominator=sum(report.loss_denominator for report in reports),
         losses=_merge_losses(reports),
         speed=min((report.speed for report in reports if report.speed is not None), default=None),
+        has_overflow=any(report.has_overflow for report in reports),
         is_finite=all(report.is_finite for report in reports),
         projections=tuple(projections),
     )

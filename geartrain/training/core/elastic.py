@@ -63,6 +63,8 @@ class ElasticLoop:
         model, optimizers: What the loop trains. Several models go into one `nn.ModuleList`.
         spec: What must be equal on all nodes. The node adds the shapes of the model.
         step: The number of steps that the job has completed. The node advances it.
+        order_checksum: Identifies the initial data order. A node with another one must download the job's state.
+        final_source: The ID of the node whose model becomes the final one, if the loop selects the best.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], spec: JobSpec) -> None:
@@ -70,6 +72,8 @@ class ElasticLoop:
         self.optimizers = list(optimizers)
         self.spec = spec
         self.step = 0
+        self.order_checksum = 0
+        self.final_source: str | None = None
 
     def introduce(self, node: Member) -> Member:
         """Return this node's entry in the record, with any limits on its share that apply before its first report."""
@@ -105,7 +109,7 @@ class ElasticLoop:
         self.step = state["step"]
         self.load_tensors(state["untrained"])
         for optimizer, options in zip(self.optimizers, state["options"], strict=True):
-            _load_optimizer_options(optimizer, options)
+            load_optimizer_options(optimizer, options)
 
     @torch.no_grad()
     def load_tensors(self, values: Mapping[str, Tensor]) -> None:
@@ -125,7 +129,8 @@ def optimizer_options(optimizer: Optimizer) -> list[dict[str, Any]]:
     return [{name: value for name, value in group.items() if is_numeric(value)} for group in optimizer.param_groups]
 
 
-def _load_optimizer_options(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
+def load_optimizer_options(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
+    """Restore the result of `optimizer_options`."""
     for group, options in zip(optimizer.param_groups, groups, strict=True):
         for name, value in options.items():
             if isinstance(group.get(name), Tensor):  # a compiled step has captured it
@@ -165,6 +170,10 @@ class ElasticNode(ABC):
         """Return what the job on the server trains, or None if no node has created it yet."""
 
     @abstractmethod
+    def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:
+        """Return these two fields of the job's `JobSpec`. If there is no job yet, the first node to ask sets them."""
+
+    @abstractmethod
     def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
         """Return the strategy of the job. If there is no job yet, run `measure` on all nodes that start together.
 
@@ -200,6 +209,14 @@ class ElasticNode(ABC):
         Raises:
             NodeRefusedError: If the job refuses this node, or has ended before it arrived.
             RunError: If this node could not join within the timeout. It then has nothing new to save.
+        """
+
+    @abstractmethod
+    def stand_by(self, steps: int, speed: float | None) -> bool:
+        """Give back an empty assignment, and wait outside the job for `steps` steps, or until it loses a member.
+
+        The next `begin_step` joins again, with `speed` as the estimate of `Member.speed`. Returns False at once, and
+        keeps the assignment, if the job would have too few nodes without this one.
         """
 
     @abstractmethod

@@ -10,7 +10,7 @@
 
 A strategy that synchronizes gradients overrides `on_grad_ready` and `after_backward`, usually through `bucketed_hooks`.
 One that averages the updated weights overrides `after_step`. One that decides which update to apply, and when, sets
-`owns_step` and overrides `step`; a user's loop then gets an `OptimizerWrapper`, because an optimizer hook cannot cancel
+`owns_step` and overrides `step`; `attach` then replaces `optimizer.step`, because an optimizer hook cannot cancel
 a step.
 
 `HookedWorker.step` calls the hooks when training a `Task`, and `HookDispatcher` calls them in a user's loop.
@@ -163,7 +163,7 @@ class StepHooks(Stateful):
         """Receive this worker's mean loss, once per step and before the step ends.
 
         Training a task calls this automatically. If the strategy adapts to the loss, a user's loop must call
-        `geartrain.attached(optimizer).observe(loss)`.
+        `job.observe(loss)`.
         """
         return
 

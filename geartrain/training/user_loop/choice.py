@@ -14,7 +14,9 @@ class ChoosesStrategy(Protocol):
     Attributes:
         chosen: That strategy, or None before the choice.
         remaining_steps: How many steps the loop will take. A library that knows sets it before the first one.
+        syncs_repeatedly: Whether the loop synchronizes gradients several times in a step, as a GAN does.
     """
 
     chosen: Strategy | None
     remaining_steps: int | None
+    syncs_repeatedly: bool

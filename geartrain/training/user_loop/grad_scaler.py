@@ -6,11 +6,18 @@ workers would skip, and then miss an exchange. So three of its public methods ar
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import torch
+from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+
+from geartrain.training.core.backward import optimizer_parameters
+from geartrain.training.core.local_shards import local_tensor
+from geartrain.training.user_loop.optimizer_wrapper import innermost_optimizer
 
 if TYPE_CHECKING:
     from geartrain.training.user_loop.registry import AttachedLoopRegistry
@@ -30,17 +37,17 @@ class GradScalerHooks:
         def unscale_(scaler: GradScaler, optimizer: Optimizer) -> None:
             loop = loops.find_loop(optimizer)
             if loop is not None and scaler.is_enabled():
-                loop.sync_pending_gradients()
+                loop.before_unscale(optimizer)
                 # A scaler tells optimizers apart by identity, and would unscale again when it steps our wrapper.
-                optimizer = loop.optimizer_wrapper or optimizer
+                optimizer = loop.scaler_view or optimizer
             self._originals["unscale_"](scaler, optimizer)
 
         def step(scaler: GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-            scaler_step = partial(self._originals["step"], scaler, optimizer, *args, **kwargs)
             loop = loops.find_loop(optimizer)
             if loop is None or not scaler.is_enabled():
-                return scaler_step()
-            return loop.step_with_scaler(scaler, scaler_step)
+                return self._originals["step"](scaler, optimizer, *args, **kwargs)
+            scaler_step = partial(self._originals["step"], scaler, loop.scaler_view or optimizer, *args, **kwargs)
+            return loop.step_with_scaler(scaler, innermost_optimizer(optimizer), scaler_step)
 
         for method in (scale, unscale_, step):
             self._originals[method.__name__] = getattr(GradScaler, method.__name__)
@@ -50,3 +57,44 @@ class GradScalerHooks:
         """Restore the scaler's own methods."""
         for name, method in self._originals.items():
             setattr(GradScaler, name, method)
+
+
+def _gradient_values(parameters: Iterable[Tensor]) -> list[Tensor]:
+    values = []
+    for parameter in parameters:
+        if parameter.grad is None:
+            continue
+        if parameter.grad.is_sparse:
+            parameter.grad = parameter.grad.coalesce()
+            values.append(parameter.grad.values())
+        else:
+            values.append(local_tensor(parameter.grad))
+    return values
+
+
+@torch.no_grad()
+def multiply_gradients(parameters: Iterable[Tensor], factor: float) -> None:
+    """Multiply the gradients in place."""
+    for values in _gradient_values(parameters):
+        values.mul_(factor)
+
+
+@torch.no_grad()
+def unscale_gradients(parameters: Iterable[Tensor], scale: float) -> bool:
+    """Divide the gradients by `scale`. After an overflow, set them to zero and return False."""
+    gradients = _gradient_values(parameters)
+    checks = [values.isfinite().all().to(gradients[0].device) for values in gradients]
+    is_finite = not checks or bool(torch.stack(checks).all())
+    for values in gradients:
+        if is_finite:
+            values.div_(scale)
+        else:
+            values.zero_()
+    return is_finite
+
+
+@torch.no_grad()
+def mark_overflow(optimizer: Optimizer) -> None:
+    """Make a scaler skip this optimizer's update, and lower its scale."""
+    for values in _gradient_values(optimizer_parameters(optimizer)):
+        values.fill_(torch.inf)

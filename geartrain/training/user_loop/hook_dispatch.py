@@ -3,6 +3,8 @@
 We wait for synchronized gradients at the end of backward rather than in the optimizer's pre-step hook, because gradient
 clipping runs between the two and must see them. The pre-step hook only synchronizes if no autograd hook did. Gradient
 accumulation is configured by the user, never inferred.
+
+With several optimizers, the strategy's step lasts until each has stepped, or until the loop asks for its next batch.
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ from __future__ import annotations
 import inspect
 import threading
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from types import FrameType
 from typing import Any, Literal
@@ -19,11 +22,12 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from geartrain.common.errors import RunError
+from geartrain.common.errors import RunError, StrategyError
 from geartrain.common.torch_compat import (
     at_end_of_backward,
     current_graph_task_id,
     in_nested_backward,
+    mark_optimizer_stepped,
     num_collectives_started,
 )
 from geartrain.training.core.backward import match_parameter_strides, optimizer_parameters
@@ -32,14 +36,14 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.strategy_metrics import checked_metrics
-from geartrain.training.user_loop.attached_strategy import AttachedStrategy
-from geartrain.training.user_loop.elastic_loop import ElasticUserLoop
+from geartrain.training.user_loop.choice import ChoosesStrategy
+from geartrain.training.user_loop.combined_optimizer import separate_optimizers
+from geartrain.training.user_loop.grad_scaler import mark_overflow, multiply_gradients, unscale_gradients
 from geartrain.training.user_loop.loaded_weights import LoadedWeights
 from geartrain.training.user_loop.manual_sync import ManualGradSyncDetector
-from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
+from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper, StepOverride
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
 from geartrain.training.user_loop.replica_drift import DRIFT_CHECK_INTERVAL, warn_if_replicas_differ
-from geartrain.training.user_loop.skipped_steps import StepSkipper
 
 
 class HookDispatcher:
@@ -48,31 +52,61 @@ class HookDispatcher:
     Args:
         loop: The training loop, with its unwrapped optimizer.
         ctx: This rank's context, used to mark steps in the run record.
-        last_backward: See `attach`.
+        last_backward, scaler: See `attach`.
 
     Attributes:
         strategy_loop: The loop to pass to the strategy, with an optimizer that it may step at any time.
         step_hooks: The hooks to call. Set by `register_hooks`.
         loaded_weights: Tells them if the loop loads weights. Set by `register_hooks`.
-        optimizer_wrapper: What the loop must step, if the strategy controls the step. Set by `register_hooks`.
-        attached_strategy: What `attached` returns. Set by `register_hooks`.
-        skipper: Set by `register_hooks` if the strategy has a `Pace`.
+        optimizers: The loop's optimizers, unwrapped.
+        user_optimizers: The same, or a library's wrappers around them.
+        scaler_view: What a `GradScaler` gets in place of the optimizer, if the strategy controls the step.
+        assigned_weight: This worker's batch weight, if the job divides the batches.
+        has_stepped: Whether an optimizer has stepped since `begin_iteration`.
+        num_uncounted_steps: The strategy's steps since the job last reset this number.
+        compute_seconds: The time of a timed iteration so far, without that in the strategy.
+        is_syncing: Whether the strategy is synchronizing gradients right now.
+        has_overflow: In an elastic job, whether a scaled gradient has overflowed in this step on any node.
     """
 
     step_hooks: StepHooks
     loaded_weights: LoadedWeights
-    attached_strategy: AttachedStrategy
 
-    def __init__(self, loop: TrainingLoop, ctx: Context, last_backward: Callable[[], bool] | None = None) -> None:
+    def __init__(
+        self,
+        loop: TrainingLoop,
+        ctx: Context,
+        last_backward: Callable[[], bool] | None = None,
+        scaler: GradScaler | None = None,
+    ) -> None:
         self._last_backward = last_backward
         self._loop = loop
         self._ctx = ctx
         optimizer = OptimizerWrapper(loop.optimizer, self._step_underlying_optimizer)
         self.strategy_loop = replace(
-            loop, optimizer=optimizer, recompute_gradients=self._recompute_gradients, loss_scale=self._get_loss_scale
+            loop,
+            optimizer=optimizer,
+            batch_weight=self._get_batch_weight,
+            recompute_gradients=self._recompute_gradients,
+            loss_scale=self._get_loss_scale,
         )
-        self.optimizer_wrapper: Optimizer | None = None
-        self.skipper: StepSkipper | None = None
+        self.optimizers = separate_optimizers(loop.optimizer)
+        self.scaler_view: Optimizer | None = None
+        self.has_user_batch_weight = isinstance(loop.batch_weight, ValidatedBatchWeight)
+        self.assigned_weight: float | None = None
+        self.has_stepped = False
+        self.num_uncounted_steps = 0
+        self.compute_seconds = 0.0
+        self.is_syncing = False
+        self.has_overflow = False
+        self._is_elastic = ctx.elastic is not None
+        self._in_iteration = False
+        self._compute_start: float | None = None
+        self._stepped_optimizers: set[Optimizer] = set()  # in the strategy's current step
+        self._num_optimizer_steps = 0
+        self._step_override: StepOverride | None = None
+        self.user_optimizers: Sequence[Any] = ()
+        self._scaling_handles: list[Any] = []
         self.thread = threading.current_thread()
         self._parameters = trainable_parameters(loop.model)
         self._names = {id(p): name for name, p in loop.model.named_parameters() if p.requires_grad}
@@ -98,34 +132,30 @@ class HookDispatcher:
         self._num_collectives = 0  # before that step
         self._dtypes = {id(parameter): parameter.dtype for parameter in self._parameters}
         self._num_syncs = 0
-        self._scaler: GradScaler | None = None
+        self._scaler = scaler
+        self._is_scaler_given = scaler is not None
         self._loss_scale: float | None = None  # of the strategy's state; known once a scaler has stepped
 
-    def register_hooks(
-        self, step_hooks: StepHooks, user_optimizer: Optimizer, elastic_loop: ElasticUserLoop | None = None
-    ) -> None:
-        """Register all hooks. `user_optimizer` is the loop's optimizer, or a library's wrapper around it."""
+    def register_hooks(self, step_hooks: StepHooks, user_optimizers: Sequence[Optimizer]) -> None:
+        """Register all hooks. `user_optimizers` are the loop's optimizers, or a library's wrappers around them."""
         self.step_hooks = step_hooks
         self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
-        self.attached_strategy = AttachedStrategy(step_hooks, self.loaded_weights, elastic_loop)
-        self._elastic_loop = elastic_loop
-        if elastic_loop is not None:  # the gradients that hosts exchange are still scaled
-            elastic_loop.get_scaler = lambda: self._scaler if step_hooks.sums_gradients else None
-        optimizer = self._loop.optimizer
-        if step_hooks.pace is not None:
-            self.skipper = StepSkipper(step_hooks.pace, self.attached_strategy, optimizer, self._skip_step)
-        owned_objects: list[object] = [optimizer, user_optimizer, *self._parameters]
+        self.user_optimizers = user_optimizers
+        owned_objects: list[object] = [*self.optimizers, *user_optimizers, *self._parameters]
         if self._marks_steps:
             owned_objects.append(self._ctx)
         self._handles = [p.register_post_accumulate_grad_hook(self._on_grad_ready) for p in self._parameters]
         if step_hooks.owns_step:
-            # An optimizer hook cannot cancel or delay a step, so the loop must call a wrapper instead.
-            self.optimizer_wrapper = OptimizerWrapper(optimizer, self._handle_user_optimizer_step)
-            owned_objects.append(self.optimizer_wrapper)
+            # An optimizer hook cannot cancel or delay a step, so the method itself is replaced.
+            [optimizer] = self.optimizers
+            self._step_override = StepOverride(optimizer, self._handle_user_optimizer_step)
+            self.scaler_view = OptimizerWrapper(optimizer, self._step_as_the_loop_does)
+            self._handles.append(self._step_override)
             self._handles.append(optimizer.register_step_pre_hook(self._reject_direct_optimizer_step))
         else:
-            self._handles.append(optimizer.register_step_pre_hook(self._before_step))
-            self._handles.append(optimizer.register_step_post_hook(self._after_step))
+            for optimizer in self.optimizers:
+                self._handles.append(optimizer.register_step_pre_hook(self._before_step))
+                self._handles.append(optimizer.register_step_post_hook(self._after_step))
         ATTACHED_LOOPS.register(self, owned_objects)
         self._mark_step("begin")
 
@@ -138,11 +168,78 @@ class HookDispatcher:
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
-        self.attached_strategy.is_attached = False
+        self.scale_gradients(1.0)
         ATTACHED_LOOPS.unregister(self)
 
     def _make_run_error(self, message: str) -> RunError:
         return RunError(message, rank=self._ctx.rank, step=self._step)
+
+    def finish(self) -> None:
+        """Run the strategy's last exchanges."""
+        if self._stepped_optimizers:
+            self._end_strategy_step()
+        self.loaded_weights.notify_strategy()
+        pace = self.step_hooks.pace
+        # After a `break`, skip as far as any worker can have, so that all have their last round after the same step.
+        while pace is not None and not pace.is_step_required:
+            self.skip_step()
+        self.step_hooks.finish()
+
+    # --- iterations of a loop that gets its steps from the job --------------------------------------------------------
+
+    def begin_iteration(self, *, is_timed: bool) -> None:
+        """Call before the loop loads the data of a step. Timing it waits for the device."""
+        self._in_iteration = True
+        self.has_stepped = False
+        self.compute_seconds = 0.0
+        if is_timed:
+            self._compute_start = self._ctx.clock.now()
+
+    def restart_timer(self) -> None:
+        """Do not count this iteration's time so far, which says nothing about the worker's speed."""
+        if self._compute_start is not None:
+            self._compute_start = self._ctx.clock.now()
+
+    def end_iteration(self) -> None:
+        """Complete what the loop has left open in this step."""
+        self._compute_start = None
+        if self._backward_count > 0:  # the loop carries gradients into a step whose weights may differ
+            self._sync_gradients()
+        if self._stepped_optimizers:
+            self._end_strategy_step()
+        self.scale_gradients(1.0)
+        self._in_iteration = False
+
+    def scale_gradients(self, factor: float) -> None:
+        """Multiply the gradients of the following backward passes by `factor`, before they are accumulated."""
+        while self._scaling_handles:
+            self._scaling_handles.pop().remove()
+        if factor == 1:
+            return
+        for parameter in self._parameters:
+            if parameter.requires_grad:
+                self._scaling_handles.append(parameter.register_hook(lambda gradient: gradient * factor))
+
+    def _get_batch_weight(self) -> float:
+        if self.assigned_weight is None:
+            return self._loop.batch_weight()
+        return self.assigned_weight
+
+    @contextmanager
+    def _not_computing(self) -> Iterator[None]:
+        if self._compute_start is not None:
+            self.compute_seconds += self._ctx.clock.now() - self._compute_start
+        yield
+        self.restart_timer()
+
+    def _check_in_iteration(self) -> None:
+        if self._in_iteration or not (self._is_elastic or self.step_hooks.pace is not None):
+            return
+        reason = "nodes of an elastic job" if self._is_elastic else "with period_seconds, slow workers"
+        raise StrategyError(
+            f"{reason} skip steps, so the loop must get its steps from the job.\n"
+            "  loop over job.shard(loader), or over job.steps(count)"
+        )
 
     # --- backward ---------------------------------------------------------------------------------------------------
 
@@ -151,12 +248,11 @@ class HookDispatcher:
             return
         if self.step_hooks.sums_gradients and parameter.dtype != self._dtypes[id(parameter)]:
             raise self._make_run_error(
-                f"{self._names[id(parameter)]} was converted to {parameter.dtype} inside the block.\n"
+                f"{self._names[id(parameter)]} was converted to {parameter.dtype} after attach.\n"
                 "  convert the model before attach"
             )
         if not self._in_backward:  # PyTorch has no hook for the start of backward, so the first gradient marks it
-            if self._elastic_loop is not None:
-                self._elastic_loop.begin_step()
+            self._check_in_iteration()
             self._in_backward = True
             self._has_run_backward = True
             self._backward_count += 1
@@ -176,7 +272,8 @@ class HookDispatcher:
                 "  use checkpoint(..., use_reentrant=False)"
             )
         self._params_without_grad.discard(id(parameter))
-        self.step_hooks.on_grad_ready(parameter, last=last)
+        if not self._unscales_gradients:
+            self.step_hooks.on_grad_ready(parameter, last=last)
 
     def _is_last_backward(self) -> bool:
         if self._last_backward is not None:
@@ -189,7 +286,7 @@ class HookDispatcher:
             if self._outer_graph_task_id is not None and self._ctx.num_workers > 1:
                 raise self._make_run_error(
                     "an earlier backward failed, so the other workers may have only part of its gradients.\n"
-                    "  leave the block after such an error, and attach again"
+                    "  call job.close() after such an error, and attach again"
                 )
             self._outer_graph_task_id = task_id
         self._graph_task_ids.add(task_id)
@@ -205,17 +302,31 @@ class HookDispatcher:
 
     def _sync_gradients(self) -> None:
         self._in_backward = False
+        if self._grads_synced and isinstance(self.step_hooks, ChoosesStrategy):
+            self.step_hooks.syncs_repeatedly = True
+        if self._stepped_optimizers and self.step_hooks.consumes_gradients:
+            raise self._make_run_error(
+                "the loop runs a backward pass between the steps of its optimizers, but this strategy keeps a part "
+                "of every gradient for later.\n  use ddp without error feedback, or a strategy like diloco"
+            )
         if self._grads_synced and self.step_hooks.consumes_gradients:
             self._warn_of_extra_syncs()
         self._backward_count = 0
         self._grads_synced = True
         self._follow_loss_scale()  # backward may have reached no parameter
-        self.step_hooks.after_backward()
+        self.is_syncing = True
+        with self._not_computing():
+            if self._unscales_gradients:
+                self._sync_unscaled_gradients()
+            else:
+                self.step_hooks.after_backward()
+        self.is_syncing = False
         self._num_syncs += 1
         if self.step_hooks.sums_gradients and self._num_syncs % DRIFT_CHECK_INTERVAL == 0:
             warn_if_replicas_differ(self._loop.optimizer, self._ctx)
         if not self.step_hooks.owns_step:  # a step hook would be too early for the gradients of a closure
-            match_parameter_strides(self._loop.optimizer)
+            for optimizer in self.optimizers:
+                match_parameter_strides(optimizer)
         if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
             self._loop.batch_weight.check_sums_to_one(self._step)
         self._manual_sync_detector.on_backward_end()
@@ -239,7 +350,7 @@ class HookDispatcher:
         # With a closure, backward runs inside step().
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         has_closure = closure is not None
-        self._begin_optimizer_step(has_closure=has_closure)
+        self._begin_optimizer_step(optimizer, has_closure=has_closure)
         self._step_frame = _caller_frame()
         if has_closure:  # its backward communicates inside step(), which would look like the optimizer's doing
             self._optimizer_checked = True
@@ -255,29 +366,33 @@ class HookDispatcher:
         # The loop may step after fewer backward passes than announced, or after one that reached no parameter.
         needs_sync = self._backward_count > 0 or not self._grads_synced
         if self._has_run_backward and needs_sync:
+            self._check_in_iteration()
             self._sync_gradients()
 
-    def _begin_optimizer_step(self, *, has_closure: bool) -> None:
-        self._check_trainable_parameters_unchanged()
-        if self._elastic_loop is not None:
-            self._elastic_loop.begin_step()
+    def _begin_optimizer_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        self._check_trainable_parameters_unchanged(optimizer)
         if not has_closure:
             self.sync_pending_gradients()
-        if self._manual_sync_detector.detect_manual_sync():
+        pace = self.step_hooks.pace
+        with nullcontext() if pace is None else pace.paused():  # the first step waits here for the slowest worker
+            has_manual_sync = self._manual_sync_detector.detect_manual_sync()
+        if has_manual_sync:
             raise self._make_run_error(
                 "the loop already all-reduces the gradients between backward and step, "
                 "so the strategy would do it twice.\n"
                 "  remove the loop's all-reduce"
             )
-        if self._has_run_backward or has_closure:
+        if self._is_elastic:
+            self._skip_update_after_overflow(optimizer)
+        if (self._has_run_backward or has_closure) and not self._stepped_optimizers:
             self.loaded_weights.notify_strategy()
-            if self.skipper is not None:
-                self.skipper.before_step()
             self.step_hooks.before_step()
 
-    def _check_trainable_parameters_unchanged(self) -> None:
+    def _check_trainable_parameters_unchanged(self, optimizer: Optimizer) -> None:
         parameters = {id(p): p for p in self._loop.model.parameters()}
         trained = {key for key, parameter in parameters.items() if parameter.requires_grad}
+        if len(self.optimizers) > 1:  # a GAN may freeze one model while it updates the other
+            trained |= self._names.keys() - {id(parameter) for parameter in optimizer_parameters(optimizer)}
         if trained != self._names.keys():
             new = [name for name, p in self._loop.model.named_parameters() if id(p) in trained - self._names.keys()]
             frozen = [name for key, name in self._names.items() if key not in trained and name not in new]
@@ -286,12 +401,12 @@ class HookDispatcher:
                 changes.append(f"{', '.join(new[:3])} became trainable")
             if frozen:
                 changes.append(f"{', '.join(frozen[:3])} became frozen")
-            raise self._make_run_error(f"{' and '.join(changes)} inside the block.\n  leave the block and attach again")
+            raise self._make_run_error(f"{' and '.join(changes)} after attach.\n  call job.finish() and attach again")
         if any(id(parameter) not in parameters for parameter in optimizer_parameters(self._loop.optimizer)):
             raise self._make_run_error(
-                "parameters that are not in the model were added to the optimizer inside the block, "
+                "parameters that are not in the model were added to the optimizer after attach, "
                 "and would not be synchronized.\n"
-                "  leave the block and attach a module that contains them"
+                "  call job.finish() and attach a module that contains them"
             )
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -304,60 +419,97 @@ class HookDispatcher:
                 "  pass a plain optimizer to attach"
             )
         self._optimizer_checked = self._has_run_backward
-        self._end_optimizer_step()
+        self._end_optimizer_step(optimizer)
 
-    def _end_optimizer_step(self) -> None:
+    def _end_optimizer_step(self, optimizer: Optimizer) -> None:
+        self._num_optimizer_steps += 1
+        self.has_stepped = self._has_run_backward
+        self._stepped_optimizers.add(optimizer)
+        if len(self._stepped_optimizers) == len(self.optimizers):
+            self._end_strategy_step()
+
+    def _end_strategy_step(self) -> None:
+        self._stepped_optimizers.clear()
         self._grads_synced = False
+        self.has_overflow = False
         if self._has_run_backward:
-            self.step_hooks.after_step()
+            with self._not_computing():
+                self.step_hooks.after_step()
             self.loaded_weights.after_step()
-            self.attached_strategy.end_step()
-        if self._loss_scale is None:  # any scaler so far was that of another model
+            self.num_uncounted_steps += 1
+        if self._loss_scale is None and not self._is_scaler_given:  # any scaler so far was that of another model
             self._scaler = None
         self._mark_next_step()
-        if self._has_run_backward and self.skipper is not None:
-            self.skipper.after_step()
+        if self.step_hooks.pace is not None:
+            self.step_hooks.pace.end_step()
 
     def _mark_next_step(self) -> None:
         self._mark_step("end", **checked_metrics(self.step_hooks.step_metrics()))
         self._step += 1
         self._mark_step("begin")
 
-    def _skip_step(self) -> None:
+    def skip_step(self) -> None:
+        """Pass over a step for which the strategy's `Pace` leaves no time."""
         self.step_hooks.skip_step(lambda: None)
         self.loaded_weights.after_step()  # a delayed result may have been merged
-        self.attached_strategy.end_step()
         self._mark_next_step()
 
     # --- gradient scalers ---------------------------------------------------------------------------------------------
 
     def on_loss_scaled(self, scaler: GradScaler) -> None:
         """Assume that `scaler` is this loop's, until the first step shows which one is."""
-        if not self._has_run_backward:
+        if not self._has_run_backward and not self._is_scaler_given:
             self._scaler = scaler
-            if self._elastic_loop is not None:
-                self._elastic_loop.load_scaler_state()
 
-    def step_with_scaler(self, scaler: GradScaler, scaler_step: Callable[[], Any]) -> Any:
+    @property
+    def _unscales_gradients(self) -> bool:
+        """Nodes of an elastic job have different loss scales, or none, so their strategy sees plain gradients."""
+        return self._is_elastic and self._scaler is not None and self._scaler.is_enabled()
+
+    def _sync_unscaled_gradients(self) -> None:
+        assert self._scaler is not None, "the gradients are scaled"
+        scale = self._scaler.get_scale()
+        if not unscale_gradients(self._parameters, scale):
+            self.has_overflow = True
+        self.step_hooks.after_backward()
+        multiply_gradients(self._parameters, scale)
+
+    def before_unscale(self, optimizer: Optimizer) -> None:
+        """Complete the gradients in which a scaler is about to look for an overflow."""
+        self.sync_pending_gradients()
+        if self.has_overflow:
+            mark_overflow(optimizer)
+
+    def _skip_update_after_overflow(self, optimizer: Optimizer) -> None:
+        """Let a node without a scaler skip the updates that the others skip."""
+        if self.has_overflow:
+            optimizer.zero_grad(set_to_none=True)
+        for wrapper in self.user_optimizers:
+            if hasattr(wrapper, "step_was_skipped"):  # Accelerate then skips the scheduler too
+                wrapper._is_overflow = self.has_overflow
+
+    def step_with_scaler(self, scaler: GradScaler, optimizer: Optimizer, scaler_step: Callable[[], Any]) -> Any:
         """Run `scaler_step`. If it skips the update, the strategy still takes its step, as it does in a task."""
         self._scaler = scaler
         if self._loss_scale is None:
-            self._loss_scale = scaler.get_scale()
-        self.sync_pending_gradients()
-        step = self._step
+            self._loss_scale = self._get_loss_scale()
+        self.before_unscale(optimizer)
+        num_steps = self._num_optimizer_steps
         result = scaler_step()
-        if self._step == step:
-            self._loop.optimizer.zero_grad(set_to_none=False)  # keeps the overflow out of the strategy's state
-            self._begin_optimizer_step(has_closure=False)
+        if self._num_optimizer_steps == num_steps:
+            optimizer.zero_grad(set_to_none=False)  # keeps the overflow out of the strategy's state
+            self._begin_optimizer_step(optimizer, has_closure=False)
             if self.step_hooks.owns_step and self.step_hooks.sums_gradients:  # all must apply the sum of the others
                 self.step_hooks.step(self._step_underlying_optimizer)
             elif self.step_hooks.owns_step:
                 self.step_hooks.step(lambda: None)
-            self._end_optimizer_step()
+            self._end_optimizer_step(optimizer)
         return result
 
     def _get_loss_scale(self) -> float:
-        return 1.0 if self._scaler is None else self._scaler.get_scale()
+        if self._scaler is None or self._is_elastic:
+            return 1.0
+        return self._scaler.get_scale()
 
     def _follow_loss_scale(self) -> None:
         if self._loss_scale is None or not self.step_hooks.consumes_gradients:
@@ -370,22 +522,22 @@ class HookDispatcher:
 
     # --- strategy-controlled steps ------------------------------------------------------------------------------------
 
+    def _step_as_the_loop_does(self, closure: Callable[[], Any] | None) -> Any:
+        # Looked up each time, because Accelerate replaces the method to see whether a scaler calls it.
+        return self._loop.optimizer.step(closure)
+
     def _handle_user_optimizer_step(self, closure: Callable[[], Any] | None) -> Any:
-        """Implement `step()` of the optimizer wrapper that `attach` yields when the strategy controls the step."""
-        if not self._handles:
-            raise self._make_run_error(
-                "this optimizer cannot be used after its attach block has ended.\n"
-                "  continue inside the block, or use the original optimizer to train this worker alone"
-            )
+        """Implement `optimizer.step()` when the strategy controls the step."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._begin_optimizer_step(has_closure=False)
+        self._begin_optimizer_step(self._loop.optimizer, has_closure=False)
+        mark_optimizer_stepped(self._loop.optimizer)  # or a scheduler would warn if the strategy delays the update
         self._closure = closure
         self.step_hooks.step(self._step_underlying_optimizer)
         self._closure = None
-        self._end_optimizer_step()
+        self._end_optimizer_step(self._loop.optimizer)
         return loss
 
     def _recompute_gradients(self) -> None:
@@ -405,33 +557,31 @@ class HookDispatcher:
 
     def _step_underlying_optimizer(self, closure: Callable[[], Any] | None = None) -> Any:
         match_parameter_strides(self._loop.optimizer)
+        step = self._loop.optimizer.step if self._step_override is None else self._step_override.original
         previous = self._in_strategy_step
         self._in_strategy_step = True
         try:
             if closure is None:  # a custom optimizer's step() may take no argument
-                return self._loop.optimizer.step()
-            return self._loop.optimizer.step(closure)
+                return step()
+            return step(closure)
         finally:
             self._in_strategy_step = previous
 
     def _reject_direct_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if not self._in_strategy_step:
             raise self._make_run_error(
-                "the loop calls step() on the original optimizer, but this strategy controls the steps.\n"
-                "  use the optimizer that attach returns: `with geartrain.attach(...) as optimizer:`"
+                "the loop calls a step method that it saved before attach, but this strategy controls the steps.\n"
+                "  call optimizer.step()"
             )
 
     def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
         """Raise `RunError` if another optimizer updates our parameters, unless the attached one is calling it."""
         if self._in_strategy_step or _is_on_stack(self._step_frame):
             return
-        attached_parameters = set(optimizer_parameters(self._loop.optimizer))
-        if not attached_parameters.isdisjoint(optimizer_parameters(optimizer)):
-            raise self._make_run_error(
-                f"a second optimizer ({type(optimizer).__name__}) updates the attached parameters, "
-                "which bypasses the strategy.\n"
-                "  use the optimizer that attach returns, or attach the other one"
-            )
+        raise self._make_run_error(
+            f"a second optimizer ({type(optimizer).__name__}) updates the model without being attached.\n"
+            "  pass all optimizers: attach(strategy, model, [first, second])"
+        )
 
 
 def _caller_frame() -> FrameType | None:

@@ -1,8 +1,9 @@
-"""An optimizer wrapper that overrides `step()`, and functions that unwrap optimizers."""
+"""Two ways to override an optimizer's `step()`, and functions that unwrap optimizers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import MethodType
 from typing import Any
 
 from torch.optim import Optimizer
@@ -75,6 +76,42 @@ class OptimizerWrapper(Optimizer):
         self.__dict__.update(state)
 
 
+class StepOverride:
+    """Redirects one optimizer's `step(closure)` to `replacement`, until `remove` is called.
+
+    Attributes:
+        original: The method that was replaced.
+    """
+
+    def __init__(self, optimizer: Optimizer, replacement: Callable[[Callable[[], Any] | None], Any]) -> None:
+        self.original: Callable[..., Any] = optimizer.step
+        self._optimizer = optimizer
+        self._previous = vars(optimizer).get("step")
+        self._is_active = True
+
+        def step(_: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+            if self._is_active:
+                return replacement(closure)
+            return self.original() if closure is None else self.original(closure)
+
+        # A scheduler marks the method that it has wrapped, and can wrap only a bound method.
+        vars(step).update(vars(self.original))
+        vars(step).pop("__wrapped__", None)
+        self._method = MethodType(step, optimizer)
+        vars(optimizer)["step"] = self._method
+
+    def remove(self) -> None:
+        """Restore the method. If a scheduler has wrapped ours meanwhile, ours stays and only passes calls on."""
+        self._is_active = False
+        attributes = vars(self._optimizer)
+        if attributes.get("step") is not self._method:
+            return
+        if self._previous is None:
+            del attributes["step"]
+        else:
+            attributes["step"] = self._previous
+
+
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer inside an `OptimizerWrapper`, or `optimizer` itself if it is not one."""
     if type(optimizer) is OptimizerWrapper:
@@ -88,7 +125,7 @@ def innermost_optimizer(optimizer: Optimizer) -> Optimizer:
     Their wrappers own no parameters and may skip a `step()` call, so only the inner optimizer's hooks report real
     steps.
     """
-    current: Any = unwrap_optimizer(optimizer)
+    current: Any = optimizer
     while "param_groups" not in vars(current):
         inner = getattr(current, "optimizer", None)
         if not isinstance(inner, Optimizer) or inner is current:

@@ -22,9 +22,8 @@ if TYPE_CHECKING:
 class AttachedLoopRegistry:
     """Maps optimizers, parameters and contexts, by identity, to the loop they belong to.
 
-    The open `attach` blocks keep these objects alive. While any loop is registered, PyTorch's global optimizer and
-    module hooks detect other optimizers and wrappers that touch its parameters, including those created inside the
-    block.
+    The loops keep these objects alive. While any loop is registered, PyTorch's global optimizer and module hooks detect
+    other optimizers and wrappers that touch its parameters, including those created after `attach`.
     """
 
     def __init__(self) -> None:
@@ -45,7 +44,7 @@ class AttachedLoopRegistry:
             return {loop for loop in self._loops.values() if loop.thread is threading.current_thread()}
 
     def register(self, loop: HookDispatcher, objects: Iterable[object]) -> None:
-        """Register `loop` as the owner of `objects` when its `attach` block is entered."""
+        """Register `loop` as the owner of `objects`."""
         with self._lock:
             if not self._hooks:
                 self._hooks.append(register_optimizer_step_pre_hook(self._on_optimizer_step))
@@ -55,7 +54,7 @@ class AttachedLoopRegistry:
                 self._loops[id(obj)] = loop
 
     def unregister(self, loop: HookDispatcher) -> None:
-        """Remove `loop` when its `attach` block exits."""
+        """Remove `loop` when its job ends."""
         with self._lock:
             self._loops = {key: other for key, other in self._loops.items() if other is not loop}
             if not self._loops:

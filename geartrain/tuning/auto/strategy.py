@@ -186,7 +186,7 @@ class AutoHooks(StepHooks):
     """Times the first steps of a user's loop under `ddp`, and then passes all calls on to the strategy that it chose.
 
     Attributes:
-        chosen, remaining_steps: See `ChoosesStrategy`.
+        chosen, remaining_steps, syncs_repeatedly: See `ChoosesStrategy`.
     """
 
     def __init__(self, auto: Auto, ctx: Context, loop: TrainingLoop) -> None:
@@ -196,6 +196,7 @@ class AutoHooks(StepHooks):
         self._step_times: list[float] = []
         self.chosen: Strategy | None = None
         self.remaining_steps: int | None = None
+        self.syncs_repeatedly = False
         # Without overlap, the time until the end of backward is all compute. A node joins its job after the choice.
         elastic = ctx.elastic
         ctx.elastic = None
@@ -266,7 +267,7 @@ class AutoHooks(StepHooks):
             batch=len(hardware.nodes),
             compute_model=compute_model,
             steps=self.remaining_steps,
-            exact=self._auto.exact,
+            exact=self._auto.exact or self.syncs_repeatedly,  # error feedback needs one exchange per step
             is_elastic=ctx.elastic is not None,
             builds_model=False,
         )
@@ -276,8 +277,8 @@ class AutoHooks(StepHooks):
         balanced = len(hardware.step_times) / sum(1 / seconds for seconds in hardware.step_times)
         if slowest > _UNEQUAL_STEP_TIMES * balanced:
             text = (
-                f"your loop loads the data, so its shares stay as they are. In proportion to speed, they would save "
-                f"about {format_time(slowest - balanced)} a step; see `batch_weight` of attach"
+                f"shares in proportion to speed save about {format_time(slowest - balanced)} a step; your loop gets "
+                "them from `job.shard` or `job.share`"
             )
             choice = choice.with_reason("Batch", text)
         return choice.with_reason("Measured", hardware.describe())

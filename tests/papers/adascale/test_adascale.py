@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.attach import attach, attached
+from geartrain.attach import attach
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.papers.adascale.method import AdaScale, GainEstimator
 from geartrain.simulator.cluster.files import load_cluster
@@ -257,14 +257,14 @@ def test_attached_loop_with_accumulation_matches_more_workers(accumulation):
         optimizer = task.build_optimizer(model)
         batches = task.batches(2 * ctx.rank, 4, 8, 0), task.batches(2 * ctx.rank + 1, 4, 8, 0)
         strategy = AdaScale(accumulation=accumulation)
-        with attach(strategy, model, optimizer, ctx, num_microbatches=2) as stepper:
+        with attach(strategy, model, optimizer, ctx, num_microbatches=2) as job:
             for _ in range(4):
-                stepper.zero_grad()
+                optimizer.zero_grad()
                 for part in batches:
                     loss = task.batch_loss(model, part.take())
                     (loss / 2 if accumulation == "mean" else loss).backward()
-                stepper.step()
-            hooks = attached(stepper)
+                optimizer.step()
+            hooks = job.step_hooks
             return (
                 hooks.gain,
                 hooks.progress,

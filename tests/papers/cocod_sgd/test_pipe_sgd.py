@@ -158,17 +158,17 @@ def attached(steps, saved=(None, None), **settings):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
         parts = {"model": model, "optimizer": optimizer, "schedule": schedule, "batches": batches}
-        with geartrain.attach(parse("pipe_sgd"), model, optimizer, ctx, num_microbatches=2, **settings) as stepper:
-            parts["strategy"] = geartrain.attached(stepper)
+        with geartrain.attach(parse("pipe_sgd"), model, optimizer, ctx, num_microbatches=2, **settings) as job:
+            parts["strategy"] = job
             for name, state in (saved[ctx.rank] or {}).items():
                 parts[name].load_state_dict(state)
             for _ in range(steps):
                 for _ in range(2):
                     (CurveFitTask().batch_loss(model, batches.take()) / 2).backward()
                 nn.utils.clip_grad_norm_(model.parameters(), 0.05)
-                stepper.step()
+                optimizer.step()
                 schedule.step()
-                stepper.zero_grad()
+                optimizer.zero_grad()
                 with torch.no_grad():
                     model(torch.ones(1, 3))
             states = {name: clone(part.state_dict()) for name, part in parts.items()}

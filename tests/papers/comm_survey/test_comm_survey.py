@@ -573,16 +573,16 @@ def attached_loop(text, steps, saved=None):
             model.load_state_dict(saved[ctx.rank][2]["model"])
             optimizer.load_state_dict(saved[ctx.rank][2]["optimizer"])
             batches.load_state_dict(saved[ctx.rank][2]["batches"])
-        with geartrain.attach(strategy, model, optimizer, ctx):
+        with geartrain.attach(strategy, model, optimizer, ctx) as job:
             if saved:
-                geartrain.attached(optimizer).load_state_dict(saved[ctx.rank][2]["hooks"])
+                job.load_state_dict(saved[ctx.rank][2]["hooks"])
             for _ in range(steps):
                 optimizer.zero_grad()
                 task.batch_loss(model, batches.take()).backward()
                 optimizer.step()
             inside = optimizer.param_groups[0]["momentum"]
             state = {"model": model, "optimizer": optimizer, "batches": batches}
-            state["hooks"] = geartrain.attached(optimizer)
+            state["hooks"] = job
             state = copy.deepcopy({name: part.state_dict() for name, part in state.items()})
         weights = [parameter.detach().clone() for parameter in model.parameters()]
         return weights, (inside, optimizer.param_groups[0]["momentum"]), state

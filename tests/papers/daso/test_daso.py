@@ -173,15 +173,15 @@ def test_attached_loop_must_report_loss(reports_loss):
         model = CurveFitTask().build_model(0)
         batches = CurveFitTask().batches(ctx.rank, 4, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-        with geartrain.attach(parse("daso:steps_per_epoch=2,period=2"), model, optimizer, ctx) as stepper:
+        with geartrain.attach(parse("daso:steps_per_epoch=2,period=2"), model, optimizer, ctx) as job:
             for _ in range(8):
-                stepper.zero_grad()
+                optimizer.zero_grad()
                 loss = CurveFitTask().batch_loss(model, batches.take())
                 loss.backward()
                 if reports_loss:
-                    geartrain.attached(stepper).observe(torch.ones(()))
-                stepper.step()
-            return geartrain.attached(stepper).state_dict()["schedule"]["period"]
+                    job.observe(torch.ones(()))
+                optimizer.step()
+            return job.state_dict()["schedule"]["period"]
 
     if reports_loss:
         assert SimulatedEngine().run(main, PAIRS, workers=4).results == [1] * 4

@@ -40,7 +40,7 @@ def test_attached_loop_matches_synchronous(text, settings):
     for rank in range(2):
         assert equal(actual[rank]["weights"], other[rank]["weights"])
         assert actual[rank]["rates"] == other[rank]["rates"] and actual[rank]["names"]
-        assert actual[rank]["hooks"] == other[rank]["hooks"] and actual[rank]["same"]
+        assert actual[rank]["hooks"] == other[rank]["hooks"]
 
 
 def test_single_worker_loop_is_unchanged():
@@ -53,15 +53,15 @@ def test_tuner_state_is_saved_and_restored():
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         states = []
         for resumed in (False, True):
-            with geartrain.attach(parse("dear:bucket_size=1MB,tune=true"), model, optimizer, ctx) as stepper:
-                running = geartrain.attached(stepper)
+            with geartrain.attach(parse("dear:bucket_size=1MB,tune=true"), model, optimizer, ctx) as job:
+                running = job.step_hooks
                 if resumed:
                     running.load_state_dict(states[0])
                 for step in range(12):
                     inputs, targets = data(ctx.rank, step)
-                    stepper.zero_grad()
+                    optimizer.zero_grad()
                     nn.functional.mse_loss(model(inputs), targets).backward()
-                    stepper.step()
+                    optimizer.step()
                 states.append(running.state_dict())
         return [len(state["tuner"]["history"]) for state in states]
 

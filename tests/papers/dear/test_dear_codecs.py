@@ -29,7 +29,8 @@ def test_gives_the_weights_of_ddp_in_a_users_loop(options):
         task = CurveFitTask()
         model = task.build_model(0)
         batches = task.batches(ctx.rank, 3, 9, seed=3)
-        with gt.attach(parse(text), model, task.build_optimizer(model), ctx) as optimizer:
+        optimizer = task.build_optimizer(model)
+        with gt.attach(parse(text), model, optimizer, ctx):
             for _ in range(4):
                 optimizer.zero_grad()
                 task.batch_loss(model, batches.take()).backward()

@@ -95,13 +95,13 @@ def test_only_scheduled_layers_are_averaged():
         batches = CurveFitTask().batches(ctx.rank, 3, 9, seed=3)
         seen = []
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with geartrain.attach(parse("dreamddp:period=2,schedule=even"), model, optimizer, ctx) as stepper:
+        with geartrain.attach(parse("dreamddp:period=2,schedule=even"), model, optimizer, ctx):
             for _ in range(4):
-                stepper.zero_grad()
+                optimizer.zero_grad()
                 before = [p.detach().clone() for p in model.parameters()]
                 CurveFitTask().batch_loss(model, batches.take()).backward()
                 seen.append((before, [p.detach().clone() for p in model.parameters()]))
-                stepper.step()
+                optimizer.step()
         return seen
 
     workers = SimulatedEngine().run(main, CLUSTER, workers=3).results
@@ -168,15 +168,15 @@ def loss_and_drift(text):
         losses = []
         models = []
         optimizer = task.build_optimizer(model)
-        with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
+        with geartrain.attach(parse(text), model, optimizer, ctx):
             for number in range(70):
-                stepper.zero_grad()
+                optimizer.zero_grad()
                 loss = task.batch_loss(model, batches.take())
                 loss.backward()
                 if number >= 60:
                     losses.append(loss.item())
                     models.append(torch.cat([p.detach().flatten() for p in model.parameters()]))
-                stepper.step()
+                optimizer.step()
         return sum(losses) / len(losses), torch.stack(models)
 
     results = SimulatedEngine().run(main, CLUSTER, workers=4).results

@@ -244,7 +244,8 @@ class Attached:
     def __call__(self, ctx):
         torch.manual_seed(0)
         model = nn.Linear(6, 4).double()
-        with geartrain.attach(parse(self.text), model, optimizer_for(model), ctx) as optimizer:
+        optimizer = optimizer_for(model)
+        with geartrain.attach(parse(self.text), model, optimizer, ctx):
             for step in range(4):
                 optimizer.zero_grad()
                 model(random_values(16, 6, seed=10 * step + ctx.rank)).square().mean().backward()

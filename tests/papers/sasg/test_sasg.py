@@ -244,21 +244,21 @@ def loop(closure, steps=3):
     def main(ctx):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with geartrain.attach(parse("sasg:delay=2"), model, optimizer, ctx) as stepper:
+        with geartrain.attach(parse("sasg:delay=2"), model, optimizer, ctx):
             for step in range(steps):
 
                 def again(step=step):
-                    stepper.zero_grad()
+                    optimizer.zero_grad()
                     inputs = torch.randn(4, 2, generator=torch.Generator().manual_seed(10 * step + ctx.rank))
                     loss = (model(inputs) - inputs).square().mean()
                     loss.backward()
                     return loss
 
                 if closure:
-                    stepper.step(again)
+                    optimizer.step(again)
                 else:
                     again()
-                    stepper.step()
+                    optimizer.step()
         return int(model[1].num_batches_tracked)
 
     return SimulatedEngine().run(main, CLUSTER, workers=2).results

@@ -31,7 +31,8 @@ def compare(strategies="ddp", **options):
 def attach():
     ctx = gt.init()
     model = torch.nn.Linear(2, 2)
-    with gt.attach(gt.DDP(), model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with gt.attach(gt.DDP(), model, optimizer, ctx):
         model(torch.ones(1, 2)).sum().backward()
         optimizer.step()
 

@@ -292,7 +292,8 @@ def test_rank_blocked_outside_simulation_times_out():
 def test_strategy_waiting_for_exited_rank_raises():
     def program(ctx, x):
         model = torch.nn.Linear(4, 2)
-        with gt.attach(parse("dear"), model, torch.optim.SGD(model.parameters()), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters())
+        with gt.attach(parse("dear"), model, optimizer, ctx):
             for _ in range(3 - ctx.rank):
                 model(x).sum().backward()
                 optimizer.step()

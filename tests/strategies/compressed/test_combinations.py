@@ -174,11 +174,11 @@ def test_rejoined_worker_contributes_nothing_and_takes_the_shared_state(monkeypa
     def main(ctx):
         model = torch.nn.Linear(1, 1, bias=False)
         optimizer = torch.optim.Adam(model.parameters())
-        with gt.attach(gt.DDP(), model, optimizer, ctx):
+        with gt.attach(gt.DDP(), model, optimizer, ctx) as job:
             model(torch.tensor([[1.0, 2.0, torch.nan][ctx.rank]])).backward()
             gradient = model.weight.grad.item()
             optimizer.step()
-            hooks = gt.attached(optimizer).step_hooks
+            hooks = job.step_hooks
             hooks.load_shared_state_dict(hooks.shared_state_dict())
         return gradient, optimizer.param_groups[0]["betas"], optimizer.state[model.weight]["step"].item()
 

@@ -139,7 +139,8 @@ def test_the_first_worker_serves_a_users_loop(options):
         task = CurveFitTask()
         model = task.build_model(0)
         batches = task.batches(ctx.rank, WORKERS, 8, seed=3)
-        with gt.attach(strategy, model, task.build_optimizer(model), ctx) as optimizer:
+        optimizer = task.build_optimizer(model)
+        with gt.attach(strategy, model, optimizer, ctx):
             for _ in range(6):
                 optimizer.zero_grad()
                 task.batch_loss(model, batches.take()).backward()

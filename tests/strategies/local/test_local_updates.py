@@ -303,7 +303,8 @@ def attached(text, steps=6, optimizer=torch.optim.SGD, **settings):
     def main(ctx):
         model = CurveFitTask().build_model(ctx.rank)  # other weights everywhere: those of worker 0 are taken
         batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
-        with geartrain.attach(parse(text), model, optimizer(model.parameters(), lr=0.1), ctx, **settings) as stepper:
+        stepper = optimizer(model.parameters(), lr=0.1)
+        with geartrain.attach(parse(text), model, stepper, ctx, **settings):
             for _ in range(steps):
                 stepper.zero_grad()
                 CurveFitTask().batch_loss(model, batches.take()).backward()
@@ -352,14 +353,14 @@ def test_step_before_first_backward_is_no_op(text):
             model = CurveFitTask().build_model(0)
             batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-            with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
+            with geartrain.attach(parse(text), model, optimizer, ctx) as job:
                 if early:
-                    stepper.step()
+                    optimizer.step()
                 for _ in range(3):
-                    stepper.zero_grad()
+                    optimizer.zero_grad()
                     CurveFitTask().batch_loss(model, batches.take()).backward()
-                    stepper.step()
-                progress = getattr(geartrain.attached(stepper), "progress", None)
+                    optimizer.step()
+                progress = getattr(job.step_hooks, "progress", None)
             results.append(([p.detach().clone() for p in model.parameters()], progress))
         return results
 

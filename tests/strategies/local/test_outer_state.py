@@ -42,13 +42,14 @@ def descend(ctx, strategies):
     nn.init.zeros_(model.weight)
     state = None
     for strategy in strategies:
-        with gt.attach(strategy, model, torch.optim.SGD(model.parameters(), lr=1), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
+        with gt.attach(strategy, model, optimizer, ctx) as job:
             if state is not None:
-                gt.attached(optimizer).load_state_dict(state)
+                job.load_state_dict(state)
             optimizer.zero_grad()
             model.weight.sum().backward()
             optimizer.step()
-            state = copy.deepcopy(gt.attached(optimizer).state_dict())
+            state = copy.deepcopy(job.state_dict())
     return model.weight.item()
 
 
@@ -63,7 +64,8 @@ def test_it_may_replace_or_clear_its_gradients():
         model = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(model.weight)
         strategy = gt.LocalSGD(period=1, outer_optimizer=CountsItsSteps, outer_lr=1.0)
-        with gt.attach(strategy, model, torch.optim.SGD(model.parameters(), lr=1), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
+        with gt.attach(strategy, model, optimizer, ctx):
             for _ in range(2):
                 optimizer.zero_grad()
                 model.weight.sum().backward()

@@ -67,7 +67,8 @@ def test_attached_loop_equals_a_plain_loop(text):
     def main(ctx):
         model = convolution()
         expected = convolution()
-        with gt.attach(parse(text), model, fused_sgd(model), ctx) as optimizer:
+        optimizer = fused_sgd(model)
+        with gt.attach(parse(text), model, optimizer, ctx):
             expected.load_state_dict(model.state_dict())
             take_steps(model, optimizer)
         take_steps(expected, fused_sgd(expected))

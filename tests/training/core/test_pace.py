@@ -218,15 +218,14 @@ def own_loop(ctx, text, steps, *, stop=None, saved=None, shares=True, **attach_o
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.05, total_steps=steps, cycle_momentum=False)
     rates = {}
     state = None
-    with gt.attach(parse(text), model, optimizer, ctx, **attach_options) as optimizer:
-        job = gt.attached(optimizer)
+    with gt.attach(parse(text), model, optimizer, ctx, **attach_options) as job:
         parts = [model, optimizer, scheduler, job]
         if shares:
-            job.share(scheduler)
+            job.register(schedulers=[scheduler])
         if saved:
             for part, part_state in zip(parts, saved[ctx.rank], strict=True):
                 part.load_state_dict(part_state)
-        while (step := job.step) < (stop or steps):
+        for step in job.steps(stop or steps):
             optimizer.zero_grad()
             F.mse_loss(model(INPUTS[2 * step + ctx.rank]), TARGETS[2 * step + ctx.rank]).backward()
             ctx.clock.sleep(1 + 2 * ctx.rank)
@@ -267,14 +266,15 @@ def test_own_loops_that_would_hang_or_lose_their_schedule_are_refused():
 
     def counting_loop(ctx):
         model = build()
-        with gt.attach(parse(text), model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with gt.attach(parse(text), model, optimizer, ctx):
             for _ in range(3):
                 model(INPUTS).sum().backward()
                 optimizer.step()
 
-    with pytest.raises(GeartrainError, match=r"attached\(optimizer\).step"):
+    with pytest.raises(GeartrainError, match=r"job\.steps"):
         SimulatedEngine().run(counting_loop, cluster(), workers=2)
-    with pytest.raises(GeartrainError, match=r"share\(scheduler\)"):
+    with pytest.raises(GeartrainError, match="schedulers="):
         run_loops(text, 8, shares=False)
     with pytest.raises(GeartrainError, match="leave out batch_weight"):
         run_loops(text, 8, batch_weight=lambda: 0.5)

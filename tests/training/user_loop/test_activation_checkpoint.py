@@ -35,7 +35,8 @@ def make_model():
 
 def train(ctx, text):
     model = make_model()
-    with gt.attach(parse(text), model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with gt.attach(parse(text), model, optimizer, ctx):
         for step in range(3):
             inputs, targets = data(ctx.rank, step, samples=8)
             optimizer.zero_grad()

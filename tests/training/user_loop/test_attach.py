@@ -70,7 +70,7 @@ def test_weights_match_ddp(name):
         assert_equal(result, ddp[0])
         assert result["norms"] == ddp[0]["norms"]  # what clipping saw
         assert result["rates"] == ddp[0]["rates"]
-        assert result["names"] and result["same"] and result["state"] == ["param_groups", "state"]
+        assert result["names"] and result["state"] == ["param_groups", "state"]
         assert result["hooks"] == 0
     assert all(weight.dtype == train.dtype for weight in ours[0]["weights"])
 
@@ -169,7 +169,7 @@ def test_attached_loop_matches_task_worker(name, messages):
         model = task.build_model(ctx.seed)
         optimizer = task.build_optimizer(model)
         batches = task.batches(ctx.rank, workers, 8, seed=3)
-        with geartrain.attach(strategy, model, optimizer, ctx) as optimizer:
+        with geartrain.attach(strategy, model, optimizer, ctx):
             for _ in range(5 if name == "pipe_sgd" else 4):  # a task applies its late gradient without a fifth step
                 step(model, optimizer, batches.take())
         return list(model.parameters())

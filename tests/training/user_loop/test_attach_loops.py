@@ -256,12 +256,12 @@ def test_error_removes_hooks_and_allows_reattach():
             assert count_hooks(model, optimizer) == 4
             raise ZeroDivisionError
         after = count_hooks(model, optimizer)
-        with geartrain.attach(parse("ddp:exchange=ring"), model, optimizer, ctx) as stepper:
-            assert stepper is optimizer and geartrain.attached(stepper).state_dict() == {}
+        with geartrain.attach(parse("ddp:exchange=ring"), model, optimizer, ctx) as job:
+            assert job.step_hooks.state_dict() == {}
             with pytest.raises(StrategyError, match="already attached"):
                 geartrain.attach(parse("ddp"), model, optimizer, ctx).__enter__()
-        with pytest.raises(StrategyError, match="not attached"):
-            geartrain.attached(optimizer)
+        with pytest.raises(StrategyError, match="has ended"):
+            job.state_dict()
         return after, count_hooks(model, optimizer)
 
     assert run(main) == [(0, 0)] * 2

@@ -18,15 +18,15 @@ def run_steps(ctx, model, optimizer, steps=2):
 
 
 @pytest.mark.parametrize("strategy", ["dpsgd", "pipe_sgd"])
-def test_stepping_original_optimizer_raises_if_strategy_owns_step(strategy):
+def test_a_saved_step_method_raises_if_strategy_owns_step(strategy):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse(strategy), model, optimizer, ctx):
-            run_steps(ctx, model, optimizer)
+        step = optimizer.step
+        with geartrain.attach(strategy, model, optimizer, ctx):
+            step()
 
-    with pytest.raises(RunError, match="original optimizer") as caught:
+    with pytest.raises(RunError, match="saved before attach"):
         run(main)
-    assert caught.value.step == 0
 
 
 @pytest.mark.parametrize("strategy", ["dpsgd", "diloco:period=2"])
@@ -50,7 +50,8 @@ def test_unrelated_and_nested_optimizers_are_allowed():
     def main(ctx):
         model, _ = make_linear_model(ctx)
         other, its = make_linear_model(ctx)
-        with geartrain.attach(parse("ddp"), model, Nested(model.parameters(), lr=0.5), ctx) as optimizer:
+        optimizer = Nested(model.parameters(), lr=0.5)
+        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
             run_steps(ctx, other, its)
             run_steps(ctx, model, optimizer)
         return model.weight.tolist()
@@ -120,36 +121,30 @@ def test_manually_assigned_gradients_are_synced():
     assert run(main) == [[[3.0] * 3]] * 2
 
 
-def test_optimizer_wrapper_can_be_reattached_after_block():
+def test_optimizer_can_be_attached_again_after_the_job():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse("dpsgd"), model, optimizer, ctx) as stepper:
-            running = geartrain.attached(stepper)
-            run_steps(ctx, model, stepper)
-        with pytest.raises(RunError, match="block has ended"):
-            stepper.step()
-        with pytest.raises(StrategyError, match="block has ended"):
-            running.load_state_dict({})
-        # Pass the first block's optimizer wrapper to a second block.
-        with geartrain.attach(parse("ddp"), model, stepper, ctx) as again:
-            assert again is optimizer
-            run_steps(ctx, model, again)
+        with geartrain.attach("dpsgd", model, optimizer, ctx):
+            run_steps(ctx, model, optimizer)
+        assert "step" not in vars(optimizer)
+        with geartrain.attach("ddp", model, optimizer, ctx):
+            run_steps(ctx, model, optimizer)
         return model.weight.tolist()
 
     first, second = run(main)
     assert first == second
 
 
-def test_attach_block_must_be_entered_exactly_once():
+def test_a_finished_job_cannot_be_used():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        block = geartrain.attach(parse("ddp"), model, optimizer, ctx)
-        with block:
+        with geartrain.attach("ddp", model, optimizer, ctx) as job:
             run_steps(ctx, model, optimizer)
-        with pytest.raises(StrategyError, match=r"call attach\(...\) again"), block:
+            job.finish()
+        with pytest.raises(StrategyError, match="has ended"), job:
             pass
-        with pytest.warns(RuntimeWarning, match="without `with` does nothing"):
-            geartrain.attach(parse("ddp"), model, optimizer, ctx)
+        with pytest.raises(StrategyError, match="has ended"):
+            job.load_state_dict({})
 
     run(main, 1)
 

@@ -33,9 +33,9 @@ def train_with_scaler(ctx, text, *, enabled=True, fused=False, overflow_step=Non
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, fused=fused)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=1, enabled=enabled)
-    with gt.attach(parse(text), model, optimizer, ctx) as stepper:
+    with gt.attach(parse(text), model, optimizer, ctx):
         for step in range(6):
-            stepper.zero_grad()
+            optimizer.zero_grad()
             loss = loss_of(model, ctx, step)
             if (step, ctx.rank) == (overflow_step, 1):
                 loss = loss * (torch.inf if enabled else 0.0)
@@ -43,7 +43,7 @@ def train_with_scaler(ctx, text, *, enabled=True, fused=False, overflow_step=Non
             if step % 2:
                 scaler.unscale_(optimizer)
                 nn.utils.clip_grad_norm_(model.parameters(), 0.5)
-            scaler.step(stepper)
+            scaler.step(optimizer)
             scaler.update()
             dist.all_reduce(loss.detach())
     return weights(model)
@@ -95,7 +95,8 @@ def test_a_rollback_stays_if_no_gradient_follows(text, how, load_step, tmp_path)
     def main(ctx):
         model = make_model()
         saved = copy.deepcopy(model)
-        with gt.attach(parse(text), model, torch.optim.SGD(model.parameters(), lr=0.05), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        with gt.attach(parse(text), model, optimizer, ctx):
             for step in range(14):
                 if step == 4:
                     common = weights(model)
@@ -117,7 +118,8 @@ def test_a_rollback_stays_if_no_gradient_follows(text, how, load_step, tmp_path)
 def test_workers_agree_again_after_one_has_loaded_weights(text):
     def main(ctx):
         model = make_model()
-        with gt.attach(parse(text), model, torch.optim.SGD(model.parameters(), lr=0.05), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        with gt.attach(parse(text), model, optimizer, ctx):
             for step in range(9):
                 if (step, ctx.rank) == (5, 1):
                     model[2].reset_parameters()
@@ -132,7 +134,8 @@ def test_workers_agree_again_after_one_has_loaded_weights(text):
 def test_a_loop_that_keeps_resetting_the_strategy_is_told():
     def main(ctx):
         model = make_model()
-        with gt.attach(gt.DiLoCo(period=2), model, torch.optim.SGD(model.parameters()), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters())
+        with gt.attach(gt.DiLoCo(period=2), model, optimizer, ctx):
             for step in range(10):
                 loss_of(model, ctx, step).backward()
                 optimizer.step()

@@ -56,17 +56,17 @@ def train(gradients, *, scale=8, unscale=False, enabled=True, num_microbatches=1
         nn.init.zeros_(model.weight)
         sgd = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
         scaler = GradScaler("cpu", init_scale=scale, growth_interval=2, enabled=enabled)
-        with gt.attach(recording(**options), model, sgd, ctx, num_microbatches=num_microbatches) as optimizer:
+        with gt.attach(recording(**options), model, sgd, ctx, num_microbatches=num_microbatches) as job:
             for index, gradient in enumerate(gradients):
                 if index == load_before:
-                    gt.attached(optimizer).load_state_dict({})
-                optimizer.zero_grad()
+                    job.load_state_dict({})
+                sgd.zero_grad()
                 scaler.scale(model.weight.sum() * gradient).backward()
                 if unscale:
                     scaler.unscale_(sgd)
-                scaler.step(optimizer)
+                scaler.step(sgd)
                 scaler.update()
-            return gt.attached(optimizer).step_hooks
+            return job.step_hooks
 
     return run(main, 1)[0]
 
@@ -127,7 +127,8 @@ def test_scaler_of_another_model_is_not_taken_for_that_of_the_loop():
         own = GradScaler("cpu", init_scale=8)
         other = GradScaler("cpu", init_scale=32)
         for scaler in (own, None):
-            with gt.attach(recording(), model, torch.optim.SGD(model.parameters()), ctx) as optimizer:
+            optimizer = torch.optim.SGD(model.parameters())
+            with gt.attach(recording(), model, optimizer, ctx) as job:
                 for _ in range(2):
                     if scaler:
                         loss = scaler.scale(model.weight.sum())
@@ -141,7 +142,7 @@ def test_scaler_of_another_model_is_not_taken_for_that_of_the_loop():
                         model.weight.sum().backward()
                         optimizer.step()
                 model.weight.sum().backward()
-                yield gt.attached(optimizer).step_hooks.scales[1:]
+                yield job.step_hooks.scales[1:]
 
     assert run(lambda ctx: list(main(ctx)), 1) == [[[8, 8], [1, 1]]]
 
@@ -153,9 +154,10 @@ def test_scale_that_fell_to_zero_does_not_rescale_the_state():
 def test_gradients_that_fired_no_hook_are_synchronized_before_the_step():
     def main(ctx):
         model = nn.Linear(1, 1)
-        with gt.attach(recording(), model, torch.optim.SGD(model.parameters()), ctx) as optimizer:
+        optimizer = torch.optim.SGD(model.parameters())
+        with gt.attach(recording(), model, optimizer, ctx) as job:
             model.weight.grad = torch.ones(1, 1)
             optimizer.step()
-            return gt.attached(optimizer).step_hooks.calls[:2]
+            return job.step_hooks.calls[:2]
 
     assert run(main, 1) == [[("sync", 1), ("step", 1)]]

@@ -19,10 +19,11 @@ import geartrain as gt
 ctx = gt.init()
 for strategy in (gt.DiLoCo(period=2), gt.DDP(delay=1)):  # without a delay, a single worker would need no hooks
     model = torch.nn.Linear(4, 4)
-    with gt.attach(strategy, model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
-        for _ in range(4):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with gt.attach(strategy, model, optimizer, ctx) as job:
+        for inputs in job.shard(torch.utils.data.DataLoader(torch.ones(8, 4), 2)):
             optimizer.zero_grad()
-            model(torch.ones(2, 4)).sum().backward()
+            model(inputs).sum().backward()
             optimizer.step()
 
 modules = sys.modules.copy()

@@ -61,23 +61,21 @@ def test_wrapper_routes_step_through_strategy():
         model, optimizer = make_linear_model(ctx)
         before = optimizer.state_dict()
         early = torch.optim.lr_scheduler.StepLR(optimizer, 10)
-        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as stepper:
-            assert stepper is not optimizer and isinstance(stepper, torch.optim.Optimizer)
-            assert stepper.param_groups is optimizer.param_groups and stepper.defaults is optimizer.defaults
-            scheduler = torch.optim.lr_scheduler.StepLR(stepper, 1, 0.5)
-            weights, running = [], geartrain.attached(stepper)
+        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as job:
+            scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+            weights, running = [], job.step_hooks
             for _ in range(4):
-                stepper.zero_grad()
+                optimizer.zero_grad()
                 model(rank_inputs(ctx)).sum().backward()
-                stepper.step()
+                optimizer.step()
                 scheduler.step()
                 weights.append(model.weight.detach().clone())
             assert [group["lr"] for group in optimizer.param_groups] == [0.5 / 16]
-            assert stepper.state_dict().keys() == before.keys()
-            stepper.load_state_dict({**before, "param_groups": [{**before["param_groups"][0], "lr": 0.125}]})
-            assert optimizer.param_groups[0]["lr"] == stepper.param_groups[0]["lr"] == 0.125
+            assert optimizer.state_dict().keys() == before.keys()
+            optimizer.load_state_dict({**before, "param_groups": [{**before["param_groups"][0], "lr": 0.125}]})
+            assert optimizer.param_groups[0]["lr"] == 0.125
             assert running.state_dict()["calls"][:4] == ["gradients", "before", "after", "gradients"]
-            stepper.step(lambda: torch.ones(()))
+            optimizer.step(lambda: torch.ones(()))
         assert early.optimizer is optimizer
         return [torch.equal(a, b) for a, b in itertools.pairwise(weights)], running.calls[-2:]
 
@@ -88,13 +86,13 @@ def test_wrapper_works_with_grad_scaler():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
-        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as stepper:
+        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as job:
             for _ in range(2):
-                stepper.zero_grad()
+                optimizer.zero_grad()
                 scaler.scale(model(rank_inputs(ctx)).sum()).backward()
-                scaler.unscale_(stepper)
-                scaler.step(stepper)
+                scaler.unscale_(optimizer)
+                scaler.step(optimizer)
                 scaler.update()
-            return geartrain.attached(stepper).calls.count("taken"), model.weight.grad.tolist()
+            return job.step_hooks.calls.count("taken"), model.weight.grad.tolist()
 
     assert run(main, 1) == [(1, [[2.0] * 3])]

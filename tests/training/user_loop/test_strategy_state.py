@@ -41,7 +41,7 @@ def take_steps(ctx, model, optimizer, num_steps, loss_factor=1.0):
 def test_loaded_weights_stay_if_no_gradient_follows(text, num_before, num_after):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+        with gt.attach(parse(text), model, optimizer, ctx):
             take_steps(ctx, model, optimizer, num_before)
             model.load_state_dict(WEIGHTS)
             take_steps(ctx, model, optimizer, num_after, loss_factor=0.0)
@@ -54,7 +54,7 @@ def test_loaded_weights_stay_if_no_gradient_follows(text, num_before, num_after)
 def test_weights_that_one_worker_swaps_and_restores_change_nothing(text):
     def main(ctx, swaps):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+        with gt.attach(parse(text), model, optimizer, ctx):
             for _ in range(2):
                 take_steps(ctx, model, optimizer, 3)
                 if swaps and ctx.rank == 0:
@@ -69,13 +69,13 @@ def test_weights_that_one_worker_swaps_and_restores_change_nothing(text):
 def test_return_to_a_whole_checkpoint_repeats_the_steps():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(gt.DiLoCo(period=2), model, optimizer, ctx):
+        with gt.attach(gt.DiLoCo(period=2), model, optimizer, ctx) as job:
             take_steps(ctx, model, optimizer, 3)
             saved_model = copy.deepcopy(model)
-            state = copy.deepcopy(gt.attached(optimizer).state_dict())
+            state = copy.deepcopy(job.state_dict())
             take_steps(ctx, model, optimizer, 3)
             expected = model.weight.tolist()
-            gt.attached(optimizer).load_state_dict(state)
+            job.load_state_dict(state)
             model.load_state_dict(saved_model.state_dict())
             take_steps(ctx, model, optimizer, 3)
             assert model.weight.tolist() == expected
@@ -106,7 +106,7 @@ def test_overflow_skips_only_its_own_step(text):
 def test_unannounced_accumulation_warns_if_it_changes_the_result(text, announced, warns, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx, num_microbatches=announced) as optimizer:
+        with gt.attach(parse(text), model, optimizer, ctx, num_microbatches=announced):
             for index in range(4):
                 model(rank_inputs(ctx)).sum().backward()
                 if index % 2:
@@ -121,7 +121,7 @@ def test_unannounced_accumulation_warns_if_it_changes_the_result(text, announced
 def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
     def main(ctx, text):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+        with gt.attach(parse(text), model, optimizer, ctx):
             for _ in range(2):
                 optimizer.zero_grad(set_to_none)
                 model(rank_inputs(ctx)).sum().backward()
@@ -136,7 +136,7 @@ def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
 def test_assigning_the_data_of_a_gradient_is_like_changing_it_in_place(text, set_to_none):
     def main(ctx, assigns):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+        with gt.attach(parse(text), model, optimizer, ctx):
             for _ in range(4):
                 optimizer.zero_grad(set_to_none)
                 model(rank_inputs(ctx)).sum().backward()
@@ -158,7 +158,7 @@ def test_a_weight_that_a_hook_computes_trains_as_with_ddp(text, reparametrize):
         model, _ = make_linear_model(ctx)
         reparametrize(model)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+        with gt.attach(parse(text), model, optimizer, ctx):
             for _ in range(3):
                 optimizer.zero_grad()
                 model(rank_inputs(ctx)).square().mean().backward()
@@ -206,7 +206,7 @@ def test_converting_the_model_is_refused():
 def test_discarding_part_of_a_step_warns(num_discarded, warns, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse("top_k"), model, optimizer, ctx, num_microbatches=2) as optimizer:
+        with gt.attach(parse("top_k"), model, optimizer, ctx, num_microbatches=2):
             for num_passes in (num_discarded, 2):
                 optimizer.zero_grad()
                 for _ in range(num_passes):

@@ -26,7 +26,8 @@ def sgd(model):
 
 
 def run_attached_steps(ctx, given, called, optimizer=None, strategy="diloco:period=2", between=lambda model: None):
-    with geartrain.attach(parse(strategy), given, optimizer or sgd(given), ctx) as optimizer:
+    optimizer = optimizer or sgd(given)
+    with geartrain.attach(parse(strategy), given, optimizer, ctx):
         for _ in range(2):
             optimizer.zero_grad()
             called(rank_inputs(ctx)).square().sum().backward()

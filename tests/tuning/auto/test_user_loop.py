@@ -20,9 +20,8 @@ def train(strategy, cluster, steps, saved=None, seconds=(0.01, 0.01)):
         with fork_rng(0):
             model = mlp()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        with gt.attach(strategy, model, optimizer, ctx):
-            attached = gt.attached(optimizer)
-            parts = (model, optimizer, attached)
+        with gt.attach(strategy, model, optimizer, ctx) as job:
+            parts = (model, optimizer, job)
             if saved:
                 for part, state in zip(parts, saved[ctx.rank][2], strict=True):
                     part.load_state_dict(copy.deepcopy(state))
@@ -34,7 +33,7 @@ def train(strategy, cluster, steps, saved=None, seconds=(0.01, 0.01)):
                 optimizer.zero_grad()
                 model(inputs).square().mean().backward()
                 optimizer.step()
-            chosen = getattr(attached, "chosen", None)
+            chosen = getattr(job.step_hooks, "chosen", None)
         return torch.nn.utils.parameters_to_vector(model.parameters()), chosen, checkpoint
 
     return SimulatedEngine().run(main, cluster, workers=2).results

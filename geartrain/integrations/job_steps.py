@@ -1,0 +1,97 @@
+"""Takes the place of a library's training loader in an elastic job."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from geartrain.common.errors import StrategyError
+from geartrain.runtime.init import init
+from geartrain.training.user_loop.batch_source import BatchSource
+from geartrain.training.user_loop.job import AttachedJob
+from geartrain.training.user_loop.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
+from geartrain.training.user_loop.work_split import split_between_batches, split_each_batch, split_with_limit
+
+
+class JobSteps:
+    """A loader with one item for each step of the job, since the number of micro-batches changes with the share.
+
+    The node that creates the job defines the global batch. On others, the loader's batch size limits the micro-batches.
+    The library asks for the length before the strategy is attached, so the loader is empty until `connect`.
+
+    Args:
+        loader: The library's `DataLoader`, with the batch size of one device.
+        accumulation: The library's batches per step, or None if the integration cannot add backward passes.
+        on_step: Called with each step, and returns the item to yield.
+        local_data, coupled_loss: See `GeartrainTrainer`.
+
+    Attributes:
+        batch_size: The job's global batch size.
+        on_job_end: Called when the job has no more steps for this node.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        accumulation: int | None,
+        on_step: Callable[[LoadedStep], Any],
+        *,
+        local_data: bool,
+        coupled_loss: bool,
+    ) -> None:
+        ctx = init()
+        assert ctx.elastic is not None, "the script has joined a job"
+        self._on_step = on_step
+        self.on_job_end: Callable[[], None] = lambda: None
+        self._local_data = local_data
+        self._loader: ShardedLoader | None = None
+        self.source = BatchSource(loader, 1)
+        self.dataset = self.source.dataset
+        own_size = self.source.batch_size
+        own_batch = own_size * (accumulation or 1) * ctx.num_workers
+        self.batch_size, job_size = ctx.elastic.agree_on_batch(own_batch, own_size)
+
+        self._unit = 1
+        self._max_share = None
+        self._split: SplitBatches = partial(split_with_limit, limit=own_size)
+        if coupled_loss:
+            if own_size < job_size:
+                raise StrategyError(
+                    f"the loss compares the samples of a batch of {job_size}, but this node's batch size is {own_size}."
+                    f"\n  set it to {job_size}"
+                )
+            self._split = split_between_batches
+            self._unit = job_size
+        if accumulation is None:
+            self._max_share = job_size if coupled_loss else own_size
+            if not coupled_loss:
+                self._split = split_each_batch
+                job_size = self.batch_size
+        self.source.set_batch_size(job_size)
+        self.source.batches_per_step = self.batch_size // job_size
+
+    def connect(self, job: AttachedJob) -> None:
+        """Yield the steps of `job` from now on."""
+        self._driver = job.driver
+        self._loader = ShardedLoader(
+            self.source,
+            job.driver,
+            split=self._split,
+            unit=self._unit,
+            max_share=self._max_share,
+            local=self._local_data,
+        )
+
+    def __len__(self) -> int:
+        if self._local_data or self.source.num_batches is None:
+            raise TypeError("the length of an epoch is not known")
+        return math.ceil(self.source.num_batches / self.source.batches_per_step)
+
+    def __iter__(self) -> Iterator[Any]:
+        if self._loader is not None:
+            for step in self._loader.steps():
+                yield self._on_step(step)
+            if self._driver.has_ended:
+                self.on_job_end()

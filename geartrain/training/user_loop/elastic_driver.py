@@ -1,0 +1,405 @@
+"""A user's training loop as a node of an elastic job."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import signal
+import threading
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from geartrain.common.errors import RunError, StrategyError
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
+from geartrain.training.core.context import Context
+from geartrain.training.core.elastic import (
+    Assignment,
+    ElasticLoop,
+    load_optimizer_options,
+    optimizer_options,
+    unsupported_strategy_error,
+)
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.recipe.description import describe_loop
+from geartrain.training.user_loop.batch_source import order_checksum
+from geartrain.training.user_loop.choice import ChoosesStrategy
+from geartrain.training.user_loop.hook_dispatch import HookDispatcher
+from geartrain.training.user_loop.step_driver import StepDriver
+from geartrain.training.user_loop.work_split import BatchShare
+
+logger = logging.getLogger(__name__)
+
+_EXIT_AFTER_SIGTERM = 75
+
+_FIRST_STANDBY_STEPS = 50
+"""A standby node offers its help again after this many steps. Each try costs a download, so the wait doubles."""
+
+
+class ElasticStepDriver(StepDriver):
+    """Gets each step and its share from the job's record. Until `auto` has chosen, the node trains alone.
+
+    Attributes:
+        max_grad_norm: The loop's clipping, if a library knows it. Nodes must agree on it.
+        best_checkpoint: The score of this node's best checkpoint, and a function that loads it. If any nodes set this,
+            the job ends with the model of the highest score.
+    """
+
+    def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int, strategy: Strategy) -> None:
+        super().__init__(dispatcher, ctx, replica_size)
+        assert ctx.elastic is not None, "the context has joined a job"
+        self.node = ctx.elastic
+        self.max_grad_norm: float | None = None
+        self.best_checkpoint: tuple[float, Callable[[], None]] | None = None
+        self._strategy = strategy
+        if self._chosen_strategy is not None and not self.node.has_membership:
+            raise unsupported_strategy_error(strategy)
+        self._loop: _UserLoop | None = None  # once the node has begun
+        self._length: int | None = None
+        self._has_joined = False
+        self._has_reported_shortfall = False
+        self._standby_steps = _FIRST_STANDBY_STEPS
+        self._held_schedules: tuple[list[Any], list[Any]] | None = None
+        self._data_checksum: tuple[int, int] | None = None
+        # Since the last commit, without the open step. They are negative if that commit included the open step.
+        self._uncommitted_samples = 0
+        self._uncommitted_job_samples = 0
+        self._loss_sum: Tensor | float = 0.0
+        self._loss_denominator = 0.0
+        self._cleanup = ExitStack()
+        self._leave_on_sigterm()
+
+    @property
+    def _chosen_strategy(self) -> Strategy | None:
+        step_hooks = self.dispatcher.step_hooks
+        return step_hooks.chosen if isinstance(step_hooks, ChoosesStrategy) else self._strategy
+
+    def _leave_on_sigterm(self) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            return
+        previous = signal.getsignal(signal.SIGTERM)
+
+        def on_signal(signum: int, frame: Any) -> None:
+            self.node.leave()
+            if callable(previous):
+                previous(signum, frame)
+
+        signal.signal(signal.SIGTERM, on_signal)
+        self._cleanup.callback(signal.signal, signal.SIGTERM, previous or signal.SIG_DFL)
+
+    # --- joining ---
+
+    def set_length(self, num_steps: int) -> None:
+        super().set_length(num_steps)
+        if self._loop is None:
+            self._length = num_steps
+        elif self._length is not None and num_steps > self._length:
+            raise StrategyError(
+                f"this elastic job has {self._length} steps, but the loop now asks for {num_steps}.\n"
+                "  give its whole length to one call of job.epochs or job.steps"
+            )
+
+    def _prepare_shares(self) -> None:
+        return  # the job's record has them
+
+    def _start(self) -> None:
+        super()._start()
+        self._check_schedulers_are_attached("a node that joins skips the earlier steps")
+
+    def _begin(self, strategy: Strategy) -> _UserLoop:
+        recipe = describe_loop(
+            self._model,
+            self.dispatcher.optimizers,
+            [_unwrap_scheduler(scheduler) for scheduler in self.schedulers],
+            steps=self._length,
+            dataset=self.plan.dataset,
+            max_grad_norm=self.max_grad_norm,
+        )
+        recipe["extra state"] = ", ".join(type(item).__name__ for item in self.extra_state) or "none"
+        recipe["local data"] = str(self.plan.local_samples is not None)
+        spec = JobSpec(
+            name=type(self._model).__name__,
+            strategy=str(strategy),
+            recipe=recipe,
+            batch=self.plan.batch,
+            steps=self._length,
+            steps_per_epoch=self.plan.steps_per_epoch,
+            microbatch=self.plan.unit if self.plan.unit > 1 else None,
+            loader_batch=self.plan.loader_batch,
+        )
+        loop = _UserLoop(self, spec)
+        loop.step = self.step
+        if self.position.order:
+            loop.order_checksum = order_checksum(self.position.order)
+        self.node.begin(loop)
+        self._share_plateau_metrics()
+        return loop
+
+    def _share_plateau_metrics(self) -> None:
+        """Nodes may measure different values, which must not give them different learning rates."""
+        schedulers = [_unwrap_scheduler(scheduler) for scheduler in self.schedulers]
+        if not any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers):
+            return
+        original = ReduceLROnPlateau.step
+
+        def step(scheduler: ReduceLROnPlateau, metrics: Any, *args: Any, **options: Any) -> None:
+            if scheduler in schedulers:
+                metrics = self.mean(float(metrics))
+            original(scheduler, metrics, *args, **options)
+
+        # On the class, because a scheduler's `state_dict` has all attributes of the instance.
+        ReduceLROnPlateau.step = step  # type: ignore[method-assign, assignment]
+        self._cleanup.callback(setattr, ReduceLROnPlateau, "step", original)
+
+    # --- steps ---
+
+    @property
+    def _follows_speed(self) -> bool:
+        return True
+
+    @property
+    def _max_node_share(self) -> int | None:
+        return None if self.plan.max_share is None else self.plan.max_share * self.ctx.num_workers
+
+    def begin_step(self) -> BatchShare | None:
+        self._restore_schedules()
+        return super().begin_step()
+
+    def _next_share(self) -> BatchShare | None:
+        strategy = self._chosen_strategy
+        if strategy is None:
+            self.total_local_samples = self.plan.local_samples or 0
+            whole = self._whole_batch()
+            return replace(whole, stop=min(whole.batch, self._max_node_share or whole.batch))
+        if self._loop is None:
+            self._loop = self._begin(strategy)
+        assignment = self._wait_for_assignment()
+        self.step = self._loop.step
+        if assignment is None:
+            return None
+
+        assert self.node.record is not None, "this node is a member"
+        members = self.node.record.members
+        if not self._has_joined and members[0].id != self.node.id:
+            self._reseed(self.node.seed)
+        self._has_joined = True
+        if self.plan.batch is None:
+            return self._whole_batch()
+        self.total_local_samples = sum(member.local_samples or 0 for member in members)
+        self._report_shortfall(members, self.plan.batch)
+        return replace(self._whole_batch(), start=assignment.start, stop=assignment.stop)
+
+    def _wait_for_assignment(self) -> Assignment | None:
+        assignment = self.node.begin_step()
+        # The loop's body clips, and steps schedulers. A node cannot follow without it, so it stands by outside the job.
+        while assignment is not None and assignment.fraction == 0 and self.plan.local_samples is None:
+            meter = copy.deepcopy(self._meter)
+            for _ in range(self._standby_steps):
+                meter.add(0, 0.0)
+            if not self.node.stand_by(self._standby_steps, meter.speed and meter.speed * self.ctx.num_workers):
+                break
+            self._meter = meter
+            self._standby_steps *= 2
+            assignment = self.node.begin_step()
+        return assignment
+
+    def _report_shortfall(self, members: Sequence[Member], batch: int) -> None:
+        capacity = sum(batch if member.max_share is None else member.max_share for member in members)
+        if capacity < batch and not self._has_reported_shortfall and self.ctx.rank == 0:
+            warnings.warn(
+                f"the job's nodes can take only {capacity} of the {batch} samples of a step, so the rest is dropped "
+                f"from step {self.step + 1} on; add a node, or raise max_share",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        self._has_reported_shortfall = capacity < batch
+
+    def _weight_of_items(self, count: float) -> float:
+        if self._loop is None:
+            return super()._weight_of_items(count)
+        return count / (self.plan.batch or 1)  # the exchange divides by the sum of the weights
+
+    def check_same_data(self, checksum: int) -> None:
+        super().check_same_data(checksum)
+        self._data_checksum = (self.step, checksum)
+
+    def observe(self, loss: Tensor) -> None:
+        super().observe(loss)
+        weight = self.dispatcher.assigned_weight
+        if weight is None:
+            weight = 1.0
+        self._loss_sum = self._loss_sum + weight * loss.detach().float()
+        self._loss_denominator += weight
+
+    def _end_step(self) -> None:
+        super()._end_step()
+        self._uncommitted_samples += self._num_samples
+        self._uncommitted_job_samples += self._num_job_samples
+        self._num_samples = 0
+        self._num_job_samples = 0
+        if self._loop is not None:
+            self.node.end_step()
+
+    def mean(self, value: float) -> float:
+        own = super().mean(value)
+        self.end_step_if_taken()
+        # After a jump, the loop ends an epoch that the other nodes have left long ago.
+        if not self._has_joined or self.has_ended or self._held_schedules is not None:
+            return own
+        means = self.node.all_gather([own, self.ctx.num_workers])
+        if means is None:
+            return own
+        return float(sum(mean * workers for mean, workers in means) / sum(workers for _, workers in means))
+
+    def hold_schedules(self) -> None:
+        """The loop now runs its code for the end of an epoch, whose effect on the schedules must be undone."""
+        states = [scheduler.state_dict() for scheduler in self.schedulers]
+        options = [optimizer_options(optimizer) for optimizer in self.dispatcher.optimizers]
+        self._held_schedules = copy.deepcopy((states, options))
+
+    def _restore_schedules(self, *, keep_holding: bool = False) -> None:
+        if self._held_schedules is None:
+            return
+        states, options = copy.deepcopy(self._held_schedules)
+        for scheduler, state in zip(self.schedulers, states, strict=True):
+            scheduler.load_state_dict(state)
+        for optimizer, groups in zip(self.dispatcher.optimizers, options, strict=True):
+            load_optimizer_options(optimizer, groups)
+        if not keep_holding:
+            self._held_schedules = None
+
+    # --- rounds ---
+
+    @property
+    def _node_speed(self) -> float | None:
+        speed = self._meter.speed
+        return None if speed is None else speed * self.ctx.num_workers
+
+    def introduce(self, member: Member) -> Member:
+        """Implement `ElasticLoop.introduce`."""
+        return member.replace(
+            speed=self._node_speed,
+            min_share=min(self._min_samples, self.plan.batch or 1),
+            max_share=self._max_node_share,
+            local_samples=self.plan.local_samples,
+        )
+
+    def report(self) -> Report:
+        """Implement `ElasticLoop.report`."""
+        samples = max(0, self._uncommitted_samples + self._num_samples)
+        return Report(
+            samples=samples,
+            job_samples=max(0, self._uncommitted_job_samples + self._num_job_samples),
+            compute_seconds=samples / (self._meter.speed or float("inf")),
+            speed=self._node_speed,
+            loss_sum=float(self._loss_sum),
+            loss_denominator=self._loss_denominator,
+            max_share=self._max_node_share,
+            has_overflow=self.dispatcher.has_overflow,
+            data_checksum=self._data_checksum,
+        )
+
+    def on_commit(self, record: JobRecord) -> None:
+        """Implement `ElasticLoop.on_commit`."""
+        self._clear_report()
+        if self.dispatcher.is_syncing and any(report.has_overflow for report in record.reports.values()):
+            self.dispatcher.has_overflow = True
+
+    def _clear_report(self) -> None:
+        self._uncommitted_samples = -self._num_samples
+        self._uncommitted_job_samples = -self._num_job_samples
+        self._loss_sum = 0.0
+        self._loss_denominator = 0.0
+
+    # --- state ---
+
+    def load_shared_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_shared_state_dict(state)
+        self._clear_report()
+        self._data_checksum = None
+        self.dispatcher.loaded_weights.has_loaded_state = True
+
+    def state_dict(self) -> dict[str, Any]:
+        self._restore_schedules(keep_holding=True)
+        node_state = {} if self._loop is None else self.node.state_dict()
+        return {**super().state_dict(), "node": node_state}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self._loop is not None:
+            raise StrategyError("one node cannot move an elastic job to a checkpoint; load it before the first step")
+        super().load_state_dict(state)
+        self.node.load_state_dict(state.get("node", {}))
+
+    # --- the end ---
+
+    def finish(self) -> None:
+        self.end_step_if_taken()
+        self._restore_schedules()
+        if self._loop is None:
+            strategy = self._chosen_strategy
+            if strategy is None:
+                raise RunError("the loop has ended before auto has chosen, so this node has trained alone; use ddp")
+            self._loop = self._begin(strategy)
+        self._share = None
+        self.node.finish(self._finish_strategy)
+        self.step = self._loop.step
+        if self.node.final_step is not None:
+            return
+        if self.node.failure is not None:
+            raise RunError(f"this node has left the job after step {self.step}: {self.node.failure}", step=self.step)
+        logger.warning("This node has left the job after step %d, because it received SIGTERM", self.step)
+        raise SystemExit(_EXIT_AFTER_SIGTERM)
+
+    def _finish_strategy(self) -> None:
+        assert self._loop is not None, "the node has begun"
+        self.dispatcher.finish()
+        own = None if self.best_checkpoint is None else [self.best_checkpoint[0], self.node.id]
+        candidates = [candidate for candidate in self.node.all_gather(own) or [] if candidate is not None]
+        if candidates:
+            _, self._loop.final_source = max(candidates, key=lambda candidate: candidate[0])
+        if self.best_checkpoint is not None and self._loop.final_source == self.node.id:
+            _, load = self.best_checkpoint
+            load()
+
+    def close(self) -> None:
+        super().close()
+        self.node.close()
+        self._cleanup.close()
+
+
+def _unwrap_scheduler(scheduler: Any) -> Any:
+    return getattr(scheduler, "scheduler", scheduler)  # Accelerate wraps it
+
+
+class _UserLoop(ElasticLoop):
+    """What the node sees of an `ElasticStepDriver`."""
+
+    def __init__(self, driver: ElasticStepDriver, spec: JobSpec) -> None:
+        super().__init__(driver.dispatcher.strategy_loop.model, driver.dispatcher.optimizers, spec)
+        self._driver = driver
+
+    def introduce(self, member: Member) -> Member:
+        return self._driver.introduce(member)
+
+    def round_weight(self, assignment: Assignment) -> float:
+        if self.spec.batch is None:
+            return assignment.fraction
+        return 1.0  # the workers' weights are already relative to the whole job
+
+    def report(self) -> Report:
+        return self._driver.report()
+
+    def on_commit(self, record: JobRecord) -> None:
+        self._driver.on_commit(record)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "loop": self._driver.shared_state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._driver.load_shared_state_dict(state["loop"])
+        super().load_state_dict(state)

@@ -1,0 +1,219 @@
+"""Scripts for each library. With `node=None` they use no geartrain, and otherwise they are a node of an elastic job."""
+
+from pathlib import Path
+
+import accelerate
+import lightning
+import torch
+import transformers
+from torch import nn
+from torch.nn.functional import mse_loss, softplus
+from torch.utils.data import DataLoader, IterableDataset
+
+import geartrain as gt
+from geartrain.integrations.lightning import GeartrainFabricStrategy, GeartrainStrategy
+from geartrain.integrations.transformers import GeartrainTrainer
+from tests.training.user_scripts import INPUTS, TARGETS, Unattached, flat_weights, make_model
+
+ROWS = 60
+
+
+class Stream(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+def batch_and_accumulation(node):
+    """Only those of the first node define the job."""
+    return (3, 1) if node and node.index else (8, 2)
+
+
+class Regression(nn.Module):
+    def __init__(self, is_coupled):
+        super().__init__()
+        self.layers = make_model()
+        self.is_coupled = is_coupled
+
+    def forward(self, input_ids, labels):
+        outputs = self.layers(INPUTS[input_ids[:, 0]])
+        if self.is_coupled:
+            outputs = outputs - outputs.mean(0)
+        return {"loss": mse_loss(outputs, labels)}
+
+
+def hf_trainer(node, kind="rows", strategy="ddp", resume=None, **arguments):
+    rows = [{"input_ids": torch.tensor([row]), "labels": TARGETS[row]} for row in range(ROWS)]
+    model = Regression(is_coupled=kind == "coupled")
+    if kind == "tokens":
+        sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=70, **sizes))
+        texts = [torch.arange(row, row + 8) for row in range(ROWS)]
+        rows = [{"input_ids": ids, "labels": ids.masked_fill(torch.arange(8) > ids[0] % 8, -100)} for ids in texts]
+    if kind == "stream":
+        rows = Stream(rows)
+        arguments["max_steps"] = 16
+    if kind == "best":  # the evaluation gets worse, so the best checkpoint is from before the second node joined
+        arguments.update(eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True)
+    batch_size, accumulation = batch_and_accumulation(None if kind == "coupled" else node)
+    args = transformers.TrainingArguments(
+        output_dir="output",
+        use_cpu=True,
+        report_to=[],
+        disable_tqdm=True,
+        optim="sgd",
+        learning_rate=0.2,
+        max_grad_norm=0.3,
+        num_train_epochs=4,
+        per_device_train_batch_size=batch_size,
+        gradient_accumulation_steps=accumulation,
+        **arguments,
+    )
+    options = {"model": model, "args": args, "train_dataset": rows}
+    if kind == "best":
+        options["eval_dataset"] = [{**row, "labels": -5 * row["labels"]} for row in rows]
+
+    def on_forward(module, _, inputs):
+        if module.training:
+            node.on_batch(trainer._loop.job, inputs["input_ids"][:, 0])
+
+    if node is None:
+        trainer = transformers.Trainer(**options)
+    else:
+        trainer = GeartrainTrainer(strategy=strategy, coupled_loss=kind == "coupled", **options)
+        model.register_forward_pre_hook(on_forward, with_kwargs=True)
+    trainer.train(resume_from_checkpoint=resume)
+    return flat_weights(model), trainer.state.global_step
+
+
+class Constant(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.value = nn.Parameter(torch.zeros(1))
+
+    def forward(self, labels):
+        return {"loss": (self.value - labels).square().mean()}
+
+
+def hf_trainer_with_local_data(node):
+    args = transformers.TrainingArguments(
+        output_dir="output",
+        use_cpu=True,
+        report_to=[],
+        optim="sgd",
+        learning_rate=0.5,
+        max_steps=5,
+        per_device_train_batch_size=[14, 2][node.index],
+    )
+    rows = [{"labels": float(node.index)}] * [1400, 200][node.index]
+    trainer = GeartrainTrainer(strategy="ddp", local_data=True, model=Constant(), args=args, train_dataset=rows)
+    trainer.train()
+    return trainer.model.value.item()
+
+
+class Supervised(lightning.LightningModule):
+    def __init__(self, node):
+        super().__init__()
+        self.layers = make_model()
+        self.node = node
+
+    def forward(self, rows):
+        if self.node:
+            self.node.on_batch(self.trainer.strategy._loop.job, rows)
+        return self.layers(INPUTS[rows])
+
+    def training_step(self, rows, index):
+        loss = mse_loss(self(rows), TARGETS[rows])
+        self.log("loss", loss, on_epoch=True)
+        return loss
+
+    def validation_step(self, rows, index):
+        self.log("validation", mse_loss(self.layers(INPUTS[rows]), TARGETS[rows]))
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1, 0.9)
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)]
+
+
+class Adversarial(Supervised):
+    def __init__(self, node):
+        super().__init__(node)
+        self.critic = nn.Linear(4, 1)
+        self.automatic_optimization = False
+
+    def training_step(self, rows, index):
+        fake = self(rows)
+        losses = [
+            lambda: softplus(-self.critic(fake)),
+            lambda: softplus(self.critic(fake.detach())) + softplus(-self.critic(TARGETS[rows])),
+        ]
+        for optimizer, loss in zip(self.optimizers(), losses, strict=True):
+            self.toggle_optimizer(optimizer)
+            self.manual_backward(loss().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+            self.untoggle_optimizer(optimizer)
+
+    def configure_optimizers(self):
+        return [torch.optim.Adam(module.parameters(), 0.01) for module in (self.layers, self.critic)]
+
+
+def lightning_trainer(node, kind="rows", resume=False):
+    module = Adversarial(node) if kind == "gan" else Supervised(node)
+    batch_size, accumulation = (15, 1) if kind == "gan" else batch_and_accumulation(node)
+    loader = DataLoader(range(ROWS), batch_size, shuffle=True, generator=torch.Generator().manual_seed(0))
+    if kind == "stream":
+        loader = DataLoader(Stream(range(ROWS)), batch_size)
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        strategy=GeartrainStrategy("ddp") if node else "auto",
+        max_epochs=4,
+        accumulate_grad_batches=accumulation,
+        enable_model_summary=False,
+        logger=False,
+    )
+    trainer.fit(module, loader, DataLoader(range(ROWS), 30), ckpt_path=Path("left-job.ckpt") if resume else None)
+    return flat_weights(module), trainer.global_step, trainer.current_epoch, trainer.callback_metrics["validation"]
+
+
+def accelerate_loop(node):
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2)
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    loader = DataLoader(range(ROWS), 12, shuffle=True)
+    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+    job = gt.attach("ddp", model, optimizer, schedulers=[scheduler]) if node else Unattached()
+    loader = job.shard(loader)
+    for _ in job.epochs(4):
+        for rows in loader:
+            if node:
+                node.on_batch(job, rows)
+            with accelerator.accumulate(model):
+                accelerator.backward(mse_loss(model(INPUTS[rows]), TARGETS[rows]))
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+    job.finish()
+    return flat_weights(model)
+
+
+def fabric_loop(node):
+    fabric = lightning.Fabric(accelerator="cpu", strategy=GeartrainFabricStrategy("ddp") if node else "auto")
+    fabric.launch()
+    model = make_model()
+    model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), 0.1, 0.9))
+    job = fabric.strategy.job if node else Unattached()
+    loader = job.shard(DataLoader(range(ROWS), 12, shuffle=True))
+    for _ in job.epochs(4):
+        for rows in loader:
+            if node:
+                node.on_batch(job, rows)
+            optimizer.zero_grad()
+            fabric.backward(mse_loss(model(INPUTS[rows]), TARGETS[rows]))
+            optimizer.step()
+    if node:
+        fabric.strategy.finish()
+    return flat_weights(model)

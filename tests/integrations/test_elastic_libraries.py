@@ -1,0 +1,86 @@
+"""Each library on two nodes, of which one joins late with another batch size, against its own single-process run."""
+
+import importlib
+import importlib.util
+import os
+import signal
+from collections import Counter
+
+import pytest
+import torch
+
+from tests.job_server import start_server
+from tests.script_nodes import run_nodes
+
+HAS_LIBRARIES = all(importlib.util.find_spec(name) for name in ("accelerate", "lightning", "transformers"))
+pytestmark = [
+    pytest.mark.multi,
+    pytest.mark.extended,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(not HAS_LIBRARIES, reason="the extra 'libraries' is not installed"),
+]
+
+
+def call(name, node, **options):
+    """Only the nodes' processes import the libraries."""
+    return getattr(importlib.import_module("tests.integrations.library_scripts"), name)(node, **options)
+
+
+def single_process(name, server, folder, **options):
+    (folder / "plain").mkdir()
+    [node] = run_nodes(lambda node: call(name, None, **options), server, folder / "plain", count=1)
+    return node.result
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        slow("hf_trainer", "rows"),
+        ("hf_trainer", "tokens"),
+        ("hf_trainer", "stream"),
+        slow("hf_trainer", "coupled"),
+        slow("hf_trainer", "best"),
+        ("lightning_trainer", "rows"),
+        slow("lightning_trainer", "stream"),
+        slow("lightning_trainer", "gan"),
+        ("accelerate_loop", None),
+        slow("fabric_loop", None),
+    ],
+)
+def test_two_nodes_share_the_work_of_one_process(name, kind, job_server, tmp_path):
+    options = {"kind": kind} if kind else {}
+    expected = single_process(name, job_server, tmp_path, **options)
+    first, second = run_nodes(lambda node: call(name, node, **options), job_server, tmp_path, join_step=5)
+    torch.testing.assert_close(first.result, expected)
+    torch.testing.assert_close(second.result, expected)
+    assert second.rows
+    # A node whose share of an epoch's shorter last step is empty repeats a row, with a weight of zero.
+    counts = Counter(first.rows + second.rows)
+    assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 61
+
+
+def test_trainers_with_local_data_count_by_its_size(tmp_path):
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        nodes = run_nodes(lambda node: call("hf_trainer_with_local_data", node), server, tmp_path, join_step=None)
+    assert [node.result for node in nodes] == pytest.approx([0.125, 0.125])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["hf_trainer", "lightning_trainer"])
+def test_a_node_saves_after_sigterm_and_resumes(name, job_server, tmp_path):
+    def preempted(node):
+        def on_batch(job, rows):
+            if job.step == 5:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+        node.on_batch = on_batch
+        call(name, node)
+
+    [node] = run_nodes(preempted, job_server, tmp_path, count=1, may_fail=True)
+    assert node.error.endswith("SystemExit: 75\n")
+    [node] = run_nodes(lambda node: call(name, node, resume=True), job_server, tmp_path, count=1, join_step=None)
+    torch.testing.assert_close(node.result, single_process(name, job_server, tmp_path))

@@ -1,0 +1,96 @@
+"""Runs training scripts as the nodes of an elastic job, in processes that share one import of their libraries."""
+
+import multiprocessing
+import os
+import time
+import traceback
+from dataclasses import dataclass, field
+from typing import Any
+
+import cloudpickle
+import torch
+
+import geartrain as gt
+
+TIMEOUT = 120
+PRELOADED = [
+    "torch._dynamo",
+    "geartrain.attach",
+    "geartrain.runtime.elastic.node",
+    "geartrain.integrations.transformers",
+    "geartrain.integrations.lightning",
+]
+
+
+@dataclass
+class ScriptNode:
+    """One node's view of the test, and afterwards its outcome. The script calls `on_batch` before each forward pass."""
+
+    index: int
+    join_step: int | None
+    may_join: Any
+    seconds_per_sample: float = 0.004
+    batches: list = field(default_factory=list)
+    result: Any = None
+    error: str | None = None
+
+    def on_batch(self, job, rows):
+        self.batches.append(rows.tolist())
+        time.sleep(self.seconds_per_sample * len(rows))
+        if self.index == 0 and job.step == self.join_step and not self.may_join.is_set():
+            self.may_join.set()
+            peers = gt.init().elastic._peers
+            while not any(peer.is_waiting and peer.job_id for peer in peers.alive().values()):
+                time.sleep(0.02)
+
+    @property
+    def rows(self):
+        return [row for batch in self.batches for row in batch]
+
+
+def _run_node(script, node, invite, folder):
+    os.environ["GEARTRAIN_JOIN"] = invite
+    multiprocessing.set_start_method("fork", force=True)  # for data loaders, as in a script
+    os.chdir(folder)
+    torch.set_num_threads(1)
+    if node.index > 0 and node.join_step is not None:
+        node.may_join.wait()
+    try:
+        node.result = cloudpickle.loads(script)(node)
+    except (Exception, SystemExit):
+        node.error = traceback.format_exc()
+        print(node.error, flush=True)
+    node.may_join.set()
+    node.may_join = None
+    (folder / "outcome").write_bytes(cloudpickle.dumps(node))
+
+
+def run_nodes(script, server, folder, *, join_step=7, count=2, may_fail=False):
+    """Call `script(node)` on each node. All but the first start at `join_step`, or if that is None, at once."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(PRELOADED)
+    may_join = context.Event()
+    folders = [folder / f"node-{index}" for index in range(count)]
+    processes = []
+    nodes = {}
+    try:
+        for index, own_folder in enumerate(folders):
+            own_folder.mkdir(exist_ok=True)
+            (own_folder / "outcome").unlink(missing_ok=True)
+            node = ScriptNode(index, join_step, may_join)
+            arguments = (cloudpickle.dumps(script), node, str(server.invite_path), own_folder)
+            processes.append(context.Process(target=_run_node, args=arguments))
+            processes[-1].start()
+        deadline = time.monotonic() + TIMEOUT
+        while len(nodes) < count:
+            assert time.monotonic() < deadline, f"only the nodes {list(nodes)} have ended"
+            time.sleep(0.05)
+            for index, process in enumerate(processes):
+                if index not in nodes and not process.is_alive():
+                    nodes[index] = cloudpickle.loads((folders[index] / "outcome").read_bytes())
+                    assert may_fail or nodes[index].error is None, nodes[index].error[-1200:]
+    finally:
+        for process in processes:
+            process.kill()
+            process.join()
+    return [nodes[index] for index in range(count)]
