@@ -114,6 +114,7 @@ class Report(Message):
         speed: See `Member`. None keeps the previous value.
         max_share: The most samples of a global batch that it can take, if there is a limit.
         is_finite: Whether its own contribution was finite.
+        has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
         projections: Random projections of the state that should be equal on all nodes.
         has_overflow: Whether its script's loss scaler has overflowed. It has then sent zeros, and all skip the step.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
@@ -129,6 +130,7 @@ class Report(Message):
     speed: PositiveFloat | None = None
     max_share: NonNegativeInt | None = None
     is_finite: bool = True
+    has_overflow: bool = False
     projections: tuple[float, ...] = ()
     has_overflow: bool = False
     data_checksum: tuple[int, int] | None = None

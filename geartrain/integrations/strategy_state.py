@@ -113,6 +113,8 @@ class StrategyStateStore:
         self._count_workers_where(True)
 
     def _count_workers_where(self, condition: bool) -> int:
+        if self._ctx.num_workers == 1:
+            return int(condition)
         count = torch.tensor([int(condition)], device=self._ctx.device)
         dist.all_reduce(count, group=self._ctx.workers)
         return int(count)

@@ -133,7 +133,7 @@ class TrainingOptions:
 
     device: str | None = _option(
         None,
-        "Compute on cuda or cpu; simulations also on mps. Default: cuda for real processes if there is a GPU, "
+        "Compute on cpu, cuda (also for ROCm) or mps. Default: the GPU for real processes if there is one, "
         "otherwise cpu.",
         details="Real workers need a GPU each. Simulated ones share one device.",
         metavar="NAME",

@@ -73,6 +73,7 @@ class ElasticTaskLoop(ElasticLoop):
     Attributes:
         history: The losses and events of the whole job.
         min_share, local_samples: See `Member`.
+        speed_report_step: The step after which all members report their speeds early, if any.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class ElasticTaskLoop(ElasticLoop):
         self.history = JobHistory()
         self.local_samples = batches.local_samples
         self.min_share = 1
+        self.speed_report_step: int | None = None
 
     def introduce(self, node: Member) -> Member:
         return node.replace(min_share=self.min_share, local_samples=self.local_samples)
@@ -111,11 +113,13 @@ class ElasticTaskLoop(ElasticLoop):
         return self.local_samples / total / assignment.fraction
 
     def report(self) -> Report:
-        return self.reports.report()
+        return self.reports.report().replace(has_overflow=self._worker.has_overflow())
 
     def on_commit(self, record: JobRecord) -> None:
         self.reports.clear()
         self.history.add_commit(record)
+        if any(report.has_overflow for report in record.reports.values()):
+            self._worker.skip_update()
 
     def begin(self, first_step: int) -> None:
         """Call once the checkpoint, if any, is loaded."""
@@ -166,6 +170,7 @@ class ElasticTaskLoop(ElasticLoop):
         return {
             **super().state_dict(),
             "schedule": self._worker.optimizer_step.schedule_state_dict(),
+            "speed_report_step": self.speed_report_step,
             "guard": self._guard.state_dict(),
             "history": self.history.state_dict(),
             "evaluations": list(self._reporter.monitor.evaluations.items()),
@@ -176,6 +181,7 @@ class ElasticTaskLoop(ElasticLoop):
         super().load_state_dict(state)
         self._worker.optimizer_step.load_schedule_state_dict(state["schedule"])
         self._guard.load_state_dict(state["guard"])
+        self.speed_report_step = state["speed_report_step"]
         self.reports.clear()
         self.history.load_state_dict(state["history"])
         self._reporter.catch_up(self.history.losses, dict(state["evaluations"]))

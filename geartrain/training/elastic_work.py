@@ -81,7 +81,6 @@ class ElasticWorkSource(WorkSource):
         self._splitter = splitter
         self._standby_steps = 0
         self._has_long_periods = trainer.strategy.steps_per_period >= _LONG_PERIOD
-        self._speed_report_step: int | None = None
         self.job_history = loop.history
         worker.on_gradients = loop.reports.add
         loop.min_share = splitter.min_share
@@ -108,7 +107,8 @@ class ElasticWorkSource(WorkSource):
         unit = self._record.spec.microbatch
         if unit is not None:
             self._splitter.check_unit(unit)
-        if self._loop.local_samples is not None and assignment.fraction == 0:
+        has_been_assigned = self._node.id in self._record.reports  # a node may join in the middle of a round
+        if self._loop.local_samples is not None and assignment.fraction == 0 and has_been_assigned:
             raise ConfigurationError(
                 "{} is too small for the workers of all nodes, so this node's local data would not be trained on\n"
                 "  start the job with a larger batch",
@@ -117,7 +117,7 @@ class ElasticWorkSource(WorkSource):
 
         if self._has_long_periods and assignment.step == self._record.step:  # all members are at the same record
             has_new_member = any(member.speed is None and member.stop > member.start for member in self._record.members)
-            self._speed_report_step = assignment.step + _STEPS_TO_MEASURE if has_new_member else None
+            self._loop.speed_report_step = assignment.step + _STEPS_TO_MEASURE if has_new_member else None
 
         share = self._splitter.split(assignment, unit)
         self._worker.microbatch_sizes = share.microbatch_sizes
@@ -138,7 +138,7 @@ class ElasticWorkSource(WorkSource):
     def commit(self, work: Work) -> None:
         self._node.end_step()
         super().commit(work)
-        if self.completed_steps == self._speed_report_step:
+        if self.completed_steps == self._loop.speed_report_step:
             self._node.all_gather(None)  # every round carries the speeds, and its commit divides the batch again
 
     def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
@@ -192,7 +192,7 @@ class ElasticWorkSource(WorkSource):
         if record is None:
             return notes
         if self._standby_steps:
-            notes.append(f"this node was on standby for {self._standby_steps} step(s), since its share was too small")
+            notes.append(f"this node was on standby for {self._standby_steps} step(s), while it joined or was too slow")
         if record.spec.microbatch is not None:
             notes.append(
                 f"the loss couples its samples, so nodes got whole micro-batches of {record.spec.microbatch}; "

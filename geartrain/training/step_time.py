@@ -47,7 +47,8 @@ def measure_step_times(ctx: Context, task: Task, num_samples: int) -> list[float
 
     seconds = torch.zeros(ctx.num_workers, device=ctx.device)
     seconds[ctx.rank] = max(own_seconds, _MIN_SECONDS)
-    dist.all_reduce(seconds, group=ctx.workers)
+    if not seconds.is_mps:  # which has one worker, and no backend
+        dist.all_reduce(seconds, group=ctx.workers)
     return seconds.tolist()
 
 

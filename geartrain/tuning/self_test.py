@@ -234,7 +234,7 @@ def _run_self_test(
     begin = time.monotonic()
     if requested_workers is None:
         workers = default_num_workers("real", requested_device)
-        if select_device(requested_device, workers) == "cpu" and not launch.is_launched:
+        if select_device(requested_device, workers) != "cuda" and not launch.is_launched:
             workers = max(workers, 2)
     else:
         workers = resolve_worker_count(requested_workers)

@@ -22,6 +22,9 @@ _SYNCHRONIZING_TAGS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output
 
 _forward_streams = {}  # by the sequence number of the autograd node
 
+unsupported_dtypes = set()
+"""Add `torch.float64` to imitate an Apple GPU."""
+
 
 def install():
     library = torch.library.Library("aten", "IMPL")
@@ -89,6 +92,9 @@ class _Operator:
                 result = self._compute(arguments, len(args), index)
         else:
             result = self._compute(arguments, len(args), index)
+        for tensor in tensors_in(result):
+            if tensor.dtype in unsupported_dtypes and tensor.get_device() >= 0:
+                raise TypeError(f"{self.name}: this device does not support {tensor.dtype}")
         _forward_streams.setdefault(_latest_autograd_node(), streams.current.stream)
         if not (self.is_view or self.changes_metadata or "empty" in self.name):
             self._launch(arguments, result)

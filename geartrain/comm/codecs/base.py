@@ -77,7 +77,8 @@ class CodecState:
 
     Attributes:
         local_rng: Differs between workers.
-        shared_rng: Identical on all workers, provided that they make the same draws.
+        shared_rng: Identical on all workers, provided that they make the same draws. Draw on its own device, which
+            may be the CPU even if the bucket is on a GPU.
         tensors: Set by `Codec.init_state`. They must stay identical on all workers.
         statistic: The workers' combined `Codec.local_statistic` of this round.
     """

@@ -17,7 +17,7 @@ def _dct_matrix(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     index = torch.arange(size, dtype=torch.float64, device="cpu")
     matrix = torch.cos(torch.outer(index, index + 0.5) * (math.pi / size)) * math.sqrt(2 / size)
     matrix[0] /= math.sqrt(2)
-    return matrix.to(device, dtype)
+    return matrix.to(dtype).to(device)
 
 
 def _largest_divisor(size: int, limit: int) -> int:

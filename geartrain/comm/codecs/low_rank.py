@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from geartrain.comm.codecs.base import BucketSpec, Codec, CodecState, Payload, at_least_fp32
+from geartrain.common.devices import drawing_device
 
 
 @dataclass(frozen=True)
@@ -93,7 +94,7 @@ class LowRank(Codec):
     def init_state(self, spec: BucketSpec, state: CodecState) -> None:
         # Every worker must start from the same Q, or the sum of their P would not be the P of their sum.
         q = torch.empty(_Layout(self, spec).q_numel, dtype=spec.dtype, device=spec.device)
-        state.tensors["q"] = q.normal_(generator=state.shared_rng)
+        state.tensors["q"] = _fill_normal(q, state.shared_rng)
 
     def local_statistic(self, x: Tensor, spec: BucketSpec, state: CodecState) -> Tensor | None:
         layout = _Layout(self, spec)
@@ -101,7 +102,7 @@ class LowRank(Codec):
             return None
         q = state.tensors["q"]
         if not self.warm_start:
-            q.normal_(generator=state.shared_rng)
+            _fill_normal(q, state.shared_rng)
         p = x.new_empty(layout.p_numel)
         for matrix in layout.matrices:
             torch.mm(matrix.values(x), matrix.q(q), out=matrix.p(p))
@@ -143,3 +144,10 @@ class LowRank(Codec):
         q = state.tensors["q"]
         # A gradient scaler skips a step that overflows. If Q kept the infinity, it would skip all later ones too.
         torch.nan_to_num(summed.sent[0][: q.numel()], nan=0.0, posinf=0.0, neginf=0.0, out=q)
+
+
+def _fill_normal(tensor: Tensor, generator: torch.Generator) -> Tensor:
+    device = drawing_device(generator, tensor.device)
+    if device == tensor.device:
+        return tensor.normal_(generator=generator)
+    return tensor.copy_(torch.empty_like(tensor, device=device).normal_(generator=generator))

@@ -17,13 +17,15 @@ from geartrain.comm.codecs.base import (
     Payload,
     nan_if_nonfinite,
 )
+from geartrain.common.devices import drawing_device
 
 
 @dataclass(frozen=True, kw_only=True)
 class RandomK(Codec):
     """Sends the values at k shared random indices, so payloads can be all-reduced.
 
-    Costs k elements, and one random permutation of the bucket to draw the indices.
+    Costs k elements, and one random permutation of the bucket to draw the indices. That runs on the CPU, so that all
+    devices get the same ones.
 
     Args:
         density: Fraction of elements to send, in (0, 1].
@@ -48,7 +50,8 @@ class RandomK(Codec):
     def sample(self, x: Tensor, shared: torch.Generator) -> tuple[Tensor, Tensor]:
         """Return `(values, indices)` of a random subset of the 1-D tensor `x`."""
         k = max(1, int(self.density * x.numel()))
-        indices = torch.randperm(x.numel(), generator=shared, device=x.device)[:k]
+        indices = torch.randperm(x.numel(), generator=shared, device=drawing_device(shared, x.device))[:k]
+        indices = indices.to(x.device)
         # `x[0]` signals a non-finite loss but may not be selected, so pass the signal on in the values.
         values = x[indices].add_(nan_if_nonfinite(x[:1]))
         return values, indices

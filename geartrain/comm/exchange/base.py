@@ -63,6 +63,7 @@ class Reduction:
         applied_weight: The factor by which `flat` has already been multiplied.
         rank, num_members: This worker's position among the members of the round, and their number.
         normalizes_weights: Whether the weights need not sum to 1, so that the result is divided by their sum.
+        mixes_devices: See `Members`.
         server_log: Where uploads are announced, if the run has a rank that serves the exchange.
     """
 
@@ -77,6 +78,7 @@ class Reduction:
     rank: int
     num_members: int
     normalizes_weights: bool = False
+    mixes_devices: bool = False
     server_log: CoordinationLog | None = None
     _weights: Tensor | None = field(default=None, init=False)
     _contributors: Sequence[int] | None = field(default=None, init=False)
@@ -120,8 +122,9 @@ class Reduction:
 
     def weight_tensor(self) -> Tensor:
         """Return this worker's weight, with shape `(1,)`."""
-        dtype = torch.float32 if self.spec.device.type == "mps" else torch.float64  # which has no float64
-        return torch.full((1,), self.weight, dtype=dtype, device=self.spec.device)
+        device = torch.device("cpu") if self.mixes_devices else self.spec.device
+        dtype = torch.float32 if device.type == "mps" else torch.float64  # which has no float64
+        return torch.full((1,), self.weight, dtype=dtype, device=device)
 
     def gather_weights(self) -> list[Transfer]:
         """Return the transfer that tells every member the others' weights, unless they know them already."""
@@ -203,7 +206,7 @@ def aggregate(aggregator: Aggregator, values: Tensor, weights: Tensor) -> Tensor
     """Return the aggregate of `values`, which have shape `(members, n)`. The `weights` need not sum to 1."""
     # A robust rule would hide a non-finite loss, or an overflow that a gradient scaler must see.
     signal = nan_if_nonfinite(values)
-    result = aggregator.aggregate(values, (weights / weights.sum()).to(values.dtype))
+    result = aggregator.aggregate(values, (weights / weights.sum()).to(values.dtype).to(values.device))
     result[:1].add_(signal)
     return result
 

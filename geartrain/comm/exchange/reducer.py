@@ -107,6 +107,8 @@ class Reducer:
         # An all-reduce among fixed members has nothing to encode, agree on or undo, so it bypasses `Reduction`.
         self._sum_algorithm = None if self._members_can_change else parts.all_reduce_algorithm
         self._sums: list[_StartedSum] = []
+        # An elastic job seeds each bucket's shared generator by its number of rounds, so no raw state has to be sent.
+        self._round_counts = None if ctx.elastic is None else [0] * len(specs)
         self._codec_states: list[CodecState] = []
         if self._sum_algorithm is None:
             self._create_codec_states()
@@ -166,6 +168,9 @@ class Reducer:
             return
         if self._members_can_change:
             self._remember_state(index, flat)
+        if self._round_counts is not None:
+            self._round_counts[index] += 1
+            self._states[index].shared_rng = self._ctx.shared_rng(f"codec {index} round {self._round_counts[index]}")
         if members.group.size() == 1:
             if weight == 0:
                 flat.zero_()
@@ -226,6 +231,7 @@ class Reducer:
             rank=members.group.rank(),
             num_members=members.group.size(),
             normalizes_weights=self._members_can_change,
+            mixes_devices=members.mixes_devices,
             server_log=self._server_log,
         )
 
@@ -335,6 +341,8 @@ class Reducer:
                 tensor.copy_(copy)
             state.local_rng.set_state(local_rng)
             state.shared_rng.set_state(shared_rng)
+            if self._round_counts is not None:
+                self._round_counts[index] -= 1
 
         self._undo.append(restore)
 
@@ -378,14 +386,19 @@ class Reducer:
 
     def shared_state_dict(self) -> dict[str, Any]:
         """Return the state that is equal on all members, which a worker that was away needs."""
-        return {
-            "rng": [state.shared_rng.get_state() for state in self._states],
-            "tensors": [state.tensors for state in self._states],
-        }
+        tensors = [state.tensors for state in self._states]
+        if self._round_counts is not None:
+            return {"rounds": list(self._round_counts), "tensors": tensors}
+        return {"rng": [state.shared_rng.get_state() for state in self._states], "tensors": tensors}
 
     def load_shared_state_dict(self, shared: dict[str, Any]) -> None:
-        for state, rng, tensors in zip(self._states, shared["rng"], shared["tensors"], strict=True):
-            state.shared_rng.set_state(rng.cpu())
+        # An elastic job may continue the checkpoint of a fixed cluster, and the other way around.
+        if self._round_counts is not None:
+            self._round_counts = list(shared.get("rounds", self._round_counts))
+        elif "rng" in shared:
+            for state, rng in zip(self._states, shared["rng"], strict=True):
+                state.shared_rng.set_state(rng.cpu())
+        for state, tensors in zip(self._states, shared["tensors"], strict=True):
             for name, tensor in state.tensors.items():
                 tensor.copy_(tensors[name])
 

@@ -22,11 +22,13 @@ from geartrain.comm.gradients.sparse_rows import SparseRows
 from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.elastic import RepeatStep
+from geartrain.training.core.elastic import RepeatStep, adapt_option
 from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.hyperparameters import sgd_momentum
 from geartrain.training.core.membership import Members
-from geartrain.training.core.stateful import on_devices_of
+
+_KERNEL_OPTIONS = ("fused", "foreach", "capturable")
+"""The options of an optimizer that each node chooses for its own device."""
 
 
 class DDPHooks(GradientSyncHooks):
@@ -267,7 +269,8 @@ class DDPHooks(GradientSyncHooks):
             has_rejoined = has_rejoined or members.rejoined
             try:
                 self._wait(members)
-                if isinstance(self._loop, TaskLoop) and self._loss is not None:
+                # Nodes may differ in precision, so an elastic job agrees on overflows in its commit.
+                if isinstance(self._loop, TaskLoop) and self._loss is not None and self._ctx.elastic is None:
                     self._loop.agree_on_overflow(self._loss, members.group)
                 succeeded = True
             except RuntimeError:
@@ -404,14 +407,18 @@ def _optimizer_state_as_lists(optimizer: Optimizer) -> dict[str, Any]:
     saved = optimizer.state_dict()
     groups = []
     for group in saved["param_groups"]:
-        groups.append({key: list(value) if isinstance(value, tuple) else value for key, value in group.items()})
+        shared = {key: value for key, value in group.items() if key not in _KERNEL_OPTIONS}
+        groups.append({key: list(value) if isinstance(value, tuple) else value for key, value in shared.items()})
     return {"state": {str(index): state for index, state in saved["state"].items()}, "param_groups": groups}
 
 
 def _load_optimizer_state_from_lists(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     groups = []
-    saved_groups = on_devices_of(optimizer.param_groups, saved["param_groups"])  # a learning rate may be a tensor
-    for own, group in zip(optimizer.param_groups, saved_groups, strict=True):
-        groups.append({key: tuple(value) if isinstance(own.get(key), tuple) else value for key, value in group.items()})
+    for own, group in zip(optimizer.param_groups, saved["param_groups"], strict=True):
+        options = {key: adapt_option(own.get(key), value) for key, value in group.items()}
+        options.update({key: own[key] for key in _KERNEL_OPTIONS if key in own})  # they decide where steps are counted
+        groups.append(options)
     state = {int(index): values for index, values in saved["state"].items()}
     optimizer.load_state_dict({"state": state, "param_groups": groups})
+    for loaded, group in zip(optimizer.param_groups, groups, strict=True):  # it has copied the tensors among them
+        loaded.update({key: value for key, value in group.items() if isinstance(value, Tensor)})

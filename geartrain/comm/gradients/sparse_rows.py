@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.common.devices import float64_device
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.membership import Members
@@ -134,7 +135,8 @@ class SparseRows:
         signal = float(self._signal[1]) if self._signal is not None and weight else 0.0
         counts = [_NO_GRADIENT if rows is None else len(rows.values()) for rows in own_rows]
         are_dense = [table.grad is not None and not table.grad.is_sparse for table in self._tables]
-        own = torch.tensor([weight, signal, *counts, *are_dense], dtype=torch.float64, device=self._tables[0].device)
+        device = float64_device(self._tables[0].device)
+        own = torch.tensor([weight, signal, *counts, *are_dense], dtype=torch.float64, device=device)
         headers = []
         for their_weight, their_signal, *numbers in _all_gather(own, group).tolist():
             their_counts = [int(number) for number in numbers[: len(counts)]]

@@ -20,13 +20,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-import torch
 from torch import Tensor
 
+from geartrain.common.devices import device_name, synchronize
 from geartrain.common.errors import ConfigurationError, GeartrainError, NodeRefusedError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, Report
 from geartrain.common.progress import note_progress
 from geartrain.runtime.elastic.catch_up import CatchUp, StateRoute
+from geartrain.runtime.elastic.channel import Transfers
 from geartrain.runtime.elastic.client import Client
 from geartrain.runtime.elastic.final_state import agree_on_final_tensors, weighted_means
 from geartrain.runtime.elastic.group import ElasticGroup
@@ -43,6 +44,7 @@ from geartrain.runtime.elastic.protocol import (
     random_id,
 )
 from geartrain.runtime.elastic.rendezvous import JobRendezvous
+from geartrain.runtime.elastic.replay import UpdateLog, copy_state, is_worth_replaying, replay_updates
 from geartrain.runtime.elastic.state_transfer import check_state
 from geartrain.runtime.elastic.transport import Transport
 from geartrain.runtime.elastic.workers import NodeWorkers, WorkerHeartbeats, merge_reports
@@ -108,7 +110,14 @@ class _NodeMembership(Membership):
         return self.node.start_round(self)
 
     def finish_round(self, succeeded: bool) -> bool:
-        return self.node.finish_round(self, succeeded)
+        is_complete = self.node.finish_round(self, succeeded)
+        if is_complete and self.node.update_log is not None:
+            self.node.update_log.num_rounds += 1
+        return is_complete
+
+    def log_update(self, update: dict[str, Any]) -> None:
+        if self.node.update_log is not None:
+            self.node.update_log.add(self.shared_state, update)
 
 
 class JobNode(ElasticNode):
@@ -162,6 +171,9 @@ class JobNode(ElasticNode):
         self._is_in_step = False
         self._is_finishing = False
         self._open: _NodeMembership | None = None
+        self.update_log: UpdateLog | None = None  # while other nodes follow this one
+        self._sent_position: tuple[str, bool] | None = None  # see `_serve_state`
+        self._can_stand_by = False
         self._own_failures = 0
         self._final_tensors: dict[str, Tensor] = {}
         self._logged_members: list[str] = []
@@ -172,9 +184,8 @@ class JobNode(ElasticNode):
             return
         self.id = self._workers.share(random_id())[0]
         self._transport = self._create_transport(worker_address(self.id, self._workers.rank))
-        device = self._ctx.device
-        device_name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
-        node = Member(id=self.id, name=socket.gethostname(), device=device_name, shards=(0,) * self._ctx.num_workers)
+        device = device_name(self._ctx.device)
+        node = Member(id=self.id, name=socket.gethostname(), device=device, shards=(0,) * self._ctx.num_workers)
         self._peers = Peers(self._transport, node, sends_heartbeats=self._workers.rank == 0)
         self._catch_up = CatchUp(self._transport, self._peers, self._workers)
         heartbeats = WorkerHeartbeats(self._ctx, self.id)
@@ -259,6 +270,9 @@ class JobNode(ElasticNode):
         if not self._memberships:
             self._reset()
         self._shard = shard
+        if local.group.size() == 1:  # PyTorch has no backend for some devices, such as Apple's
+            channel = Transfers("alone", publish=lambda peer, lane, frame: None).open("alone", ["alone"])
+            local = replace(local, group=ElasticGroup(channel, self._recorder), mixes_devices=True)
         self._memberships.append(_NodeMembership(self, shared_state, local))
         return self._memberships[-1]
 
@@ -271,6 +285,7 @@ class JobNode(ElasticNode):
         check_state(self._state())  # now, and not in the middle of the job when a node asks for it
         self._connect()
         shards = tuple(self._workers.share(self._shard))
+        self._is_replayable = any(self._workers.share(is_worth_replaying(self._shared_states)))
         shapes, origin = self._fingerprint_model()
         saved_record = None
         if self._saved:
@@ -364,6 +379,7 @@ class JobNode(ElasticNode):
                 decision = self._decide(self._poll_step, is_in_round=self._open is not None)
                 if decision.action == "train":
                     self._has_joined = True
+                    self._serve_state(decision)
                     return True
                 if self._open is not None:  # the state is neither sent nor replaced in the middle of a round
                     self._complete_open_round()
@@ -373,23 +389,75 @@ class JobNode(ElasticNode):
                     self._transfer_state(decision)
             return False
         finally:
-            self._catch_up.stop()
+            self._can_stand_by = False
+            self._peers.update(is_ready=True)
+            self._catch_up.resume()
 
     def _poll_step(self) -> _Decision:
+        self._peers.update(is_ready=not self._is_replayable or self._catch_up.needs_pause)
+        if self._can_stand_by:
+            self._protocol.join_on_standby()
         action = self._protocol.poll_step(is_finishing=self._is_finishing)
         record = self._protocol.latest
-        if self._open is not None or record is None:
+        if record is None:
+            return _Decision(action=action)
+        if action == "train":
+            routes = self._catch_up.plan_uploads(record, is_paused=False) if self._is_replayable else ()
+            return _Decision(action=action, uploads=routes)
+        is_outsider = bool(record.members) and not record.member(self.id) and not record.joiner(self.id)
+        can_follow = self._is_replayable and not record.is_finished and not self._transport.error
+        if action == "wait" and is_outsider and can_follow:
+            action = "download"
+        if self._open is not None:
             return _Decision(action=action)
         if action == "pause":
-            return _Decision(action=action, uploads=self._catch_up.plan_uploads(record))
+            return _Decision(action=action, uploads=self._catch_up.plan_uploads(record, is_paused=True))
         if action == "download":
             return _Decision(action=action, download=self._catch_up.plan_download(record))
         return _Decision(action=action)
 
+    @property
+    def _shared_states(self) -> list[SharedState]:
+        return [membership.shared_state for membership in self._memberships]
+
+    def _serve_state(self, decision: _Decision) -> None:
+        """Start the uploads of `decision`, and queue what is new for the nodes that follow this one."""
+        routes = decision.uploads
+        log = self.update_log
+        if log is not None and not log.is_complete:
+            routes = tuple(route for route in routes if not route.follows)
+        snapshot = None
+        if any(route.follows for route in routes):
+            assert self.record is not None, "this node is a member"
+            # A follower can continue from here unless it would miss the start of a round, or the step of a pause.
+            can_continue = self._open is None and (decision.action == "pause" or not self.record.joining)
+            position = (self.record.state.id, can_continue)
+            has_news = self._sent_position not in (position, (self.record.state.id, True))
+            has_new_follower = self._catch_up.has_new_follower(routes)
+            if has_news or has_new_follower:
+                state = {**self._state(), "can_continue": can_continue}
+                frozen = self._frozen_tensors(state)
+                is_sender = self._peers.own.node.shards.index(self._shard) == self._workers.rank
+                if log is not None and is_sender:
+                    self._catch_up.send_updates(log.shorten(state, frozen))
+                if has_new_follower:
+                    synchronize(self._ctx.device)
+                    snapshot = copy_state(state if is_sender else {}, frozen.values())
+                self.update_log = UpdateLog(self._shared_states)
+                self._sent_position = position
+        self._catch_up.upload(routes, self._state, snapshot)
+        if not self._catch_up.has_followers:
+            self.update_log = None
+
+    def _frozen_tensors(self, state: dict[str, Any]) -> dict[str, Tensor]:
+        parameters = dict(self._loop.model.named_parameters(remove_duplicate=False))
+        return {name: tensor for name, tensor in state["loop"]["untrained"].items() if name in parameters}
+
     def _transfer_state(self, decision: _Decision) -> None:
         begin = time.monotonic()
         with self._recorder.record_blocked_time("state of a node"):
-            self._catch_up.upload(decision.uploads, self._state)
+            synchronize(self._ctx.device)  # the transfers' threads do not use the loop's stream
+            self._serve_state(decision)
             state = self._catch_up.download(decision.download, lambda: self._loop.tensors().values())
             if state is not None:
                 self._load_state(state)
@@ -409,6 +477,8 @@ class JobNode(ElasticNode):
 
     def _load_state(self, state: dict[str, Any]) -> None:
         record = JobRecord.model_validate_json(state["record"])
+        if "updates" in state:
+            state = replay_updates(self._shared_states, state)
         if record.is_finished:
             self._final_tensors = state["final"]
             self._loop.load_tensors(self._final_tensors)
@@ -420,7 +490,12 @@ class JobNode(ElasticNode):
         self._assignment = None
         self._peers.update(step=self._loop.step)
         if self._participant is not None:
-            self._participant.adopt(record)
+            can_continue = state.get("can_continue", True)
+            self._participant.adopt(record, is_exact=can_continue)
+            self._can_stand_by = can_continue
+            if "updates" in state and self._participant.latest is not None:
+                lag = max(0, self._participant.latest.state.index - record.state.index)
+                self._catch_up.note_lag(lag, can_join=can_continue)
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
@@ -549,7 +624,7 @@ class JobNode(ElasticNode):
         node_ids = frozenset(node.id for node in nodes)
         exchange = WatchedExchange(name=name, group=group, node_ids=node_ids, reason_to_abort=reason_to_abort)
         self._monitor.exchange = exchange
-        return exchange, Members(group=group, nodes=tuple(positions))
+        return exchange, Members(group=group, nodes=tuple(positions), mixes_devices=True)
 
     def _close_exchange(self, exchange: WatchedExchange) -> None:
         if self._monitor.exchange is exchange:

@@ -18,10 +18,11 @@ DISCOVERY_SECONDS = 1.2
 
 
 class DownloadRequest(Message):
-    """Asks the member `donor` for the state, on the channel `id`."""
+    """Asks the member `donor` for the state, on the channel `id`. With `follows`, also for all later updates."""
 
     id: Identifier
     donor: Identifier
+    follows: bool = False
 
 
 class MeasuringPlan(Message):

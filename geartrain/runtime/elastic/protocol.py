@@ -7,6 +7,7 @@ The job is one `JobRecord`, which any node may replace by compare-and-set. There
     failure     Any other change of the members draws a new round ID, so that the open round can no longer be committed.
     joining     A commit lists the waiting nodes as `joining`. The members pause before their next step, until each of
                 those has downloaded the state and made itself a member, or has failed.
+                A node that has caught up while they train becomes a member without a share, and nobody pauses.
     lost store  A node whose state descends from the record's writes its own record back.
     lost state  If no live node has the record's state, the one with its newest ancestor continues from there.
 
@@ -365,6 +366,18 @@ class Participant:
         elif len(self.peers.failed(record.members)) == len(record.members):  # otherwise the members decide
             self._remove_failed(record)
         return False
+
+    def join_on_standby(self) -> None:
+        """Try to enter the open round, after `poll_step`. The members are using their shares, so this node gets none.
+
+        Its loop must be at a step that the members have reached since the last commit, with no round open.
+        """
+        record = self._read()
+        if record is None or record.is_finished or record.joining or not self._has_state(record):
+            return
+        if record.members and record.member(self._id) is None:
+            node = self.peers.own.node
+            self._write(record.replace(members=(*record.members, node)).with_event("joined", node, time.time()))
 
     def _with_this_member(self, record: JobRecord) -> JobRecord:
         listed = record.joiner(self._id)

@@ -33,11 +33,14 @@ _CLOSE_SECONDS = 1.0  # Only a receive from any rank takes longer; nothing wakes
 class RealClock:
     """Wall-clock time in seconds since all ranks were ready."""
 
-    def __init__(self, recorder: RankLogRecorder) -> None:
+    def __init__(self, recorder: RankLogRecorder, device: torch.device) -> None:
+        self._device = device
         self._recorder = recorder
 
     def now(self) -> float:
         self._recorder.wait_for_device()
+        if self._device.type == "mps":  # it has no `device_times`, and its queued work would seem to be free
+            torch.accelerator.synchronize()
         times = self._recorder.device_times
         return self._recorder.now() if times is None else times.now()
 
@@ -191,7 +194,7 @@ class RealContext(Context):
             self.workers = workers
         self.everyone = everyone
         self.recorder = recorder
-        self.clock = RealClock(recorder)
+        self.clock = RealClock(recorder, config.device)
         self.trace = RealTraceRecorder(recorder)
         self.fail = config.exit_with_error
         self.changed = threading.Condition()

@@ -7,11 +7,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch.distributed.rendezvous import rendezvous
 
+from geartrain.common.devices import DeviceType
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.runtime.launch.launch import current_launch
@@ -27,8 +28,6 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.services import ServicePlacement, default_nodes, rank_roles
 from geartrain.training.requests import saves_on_preemption
 from geartrain.training.trace.rank_log import RunRecord
-
-DeviceType = Literal["cpu", "cuda"]
 
 
 class RealEngine:
@@ -85,6 +84,7 @@ class RealEngine:
             seed=seed,
             timeout=self.timeout,
             on_local_cluster=nodes is None,
+            uses_mps=self.device == "mps",
         )
         if size == 1 and not self.isolated:
             return run_in_process(main, layout)

@@ -46,7 +46,7 @@ class LaunchedEngine:
     """Runs one rank in this process. Workers are the first ranks of the launch, servers follow, and the rest waits.
 
     Args:
-        device: "cuda" or "cpu".
+        device: "cpu", "cuda" or "mps".
         timeout: Seconds without progress on any rank before raising `RankFailed`.
     """
 
@@ -75,6 +75,7 @@ class LaunchedEngine:
             devices=topology.assign_devices(workers, size) if self._device == "cuda" else (None,) * size,
             seed=seed,
             timeout=self._timeout,
+            uses_mps=self._device == "mps",
         )
         outcome = RankOutcome(RankLog(launch.rank, layout.roles[launch.rank] if launch.rank < size else "idle"))
         prefix = launch.new_prefix()

@@ -15,6 +15,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.torch_compat import make_gloo_group, make_nccl_group, make_prefix_store
 from geartrain.common.torch_compat.object_collectives import serialize_objects_with
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
@@ -32,6 +34,7 @@ from geartrain.runtime.real.logging_process_group import (
 )
 from geartrain.runtime.real.script_context import use_script_context
 from geartrain.training.core.context import Context
+from geartrain.training.task.rng import including_generator_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,6 +47,7 @@ class RankLayout:
         devices: Local CUDA index of each rank, or None for the CPU.
         timeout: Seconds without progress after which the run is aborted.
         on_local_cluster: See `Context`. False under a launcher, whose nodes are the real machines.
+        uses_mps: Whether the only rank computes on an Apple GPU.
     """
 
     roles: tuple[str, ...]
@@ -52,6 +56,15 @@ class RankLayout:
     seed: int
     timeout: float = DEFAULT_TIMEOUT
     on_local_cluster: bool = False
+    uses_mps: bool = False
+
+    def __post_init__(self) -> None:
+        if self.uses_mps and len(self.roles) > 1:
+            raise ConfigurationError(
+                "an Apple GPU supports one process, but this run has {}; give {}",
+                len(self.roles),
+                Option("device", "cpu"),
+            )
 
     @property
     def num_workers(self) -> int:
@@ -87,6 +100,8 @@ def open_rank(
     num_workers = layout.num_workers
     index = layout.devices[rank]
     device = torch.device("cpu") if index is None else torch.device("cuda", index)
+    if layout.uses_mps:
+        device = torch.device("mps", 0)
     store = connect_store()
 
     def make_group(name: str, ranks: Sequence[int], gloo: bool = False) -> dist.ProcessGroup | None:
@@ -103,6 +118,7 @@ def open_rank(
         if device.type == "cuda":
             torch.cuda.set_device(device)
             recorder.device_times = DeviceTimestamps(lambda: recorder.origin)
+        stack.enter_context(including_generator_of(device))
         stack.enter_context(temporary_process_groups())
         stack.enter_context(serialize_objects_with(encode_message, decode_message))
         log_all_process_groups(recorder, through_host="tagged")

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from geartrain.common.devices import default_device_type
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
 from geartrain.runtime.launch.launcher_env import detect_launcher
@@ -83,8 +84,9 @@ def script_context() -> RealContext:
 def _create_context() -> RealContext:
     recorder = RankLogRecorder(RankLog(0, "worker"))
     recorder.recording = False  # Without an engine, the log would grow and never be read.
+    has_own_group = dist.is_initialized()
     _init_default_group()
-    config = _make_rank_config()
+    config = _make_rank_config(_default_device(has_own_group))
     everyone = _new_process_group("everyone", range(config.world_size))
     ctx = RealContext(config, recorder, dist.group.WORLD, everyone)
     _watch_heartbeats(ctx)
@@ -114,7 +116,9 @@ def _init_default_group() -> None:
     launch_env = detect_launcher()
     if launch_env is None:
         default_to_loopback()
-        dist.init_process_group("gloo", store=make_local_store(), rank=0, world_size=1)
+        has_nccl = default_device_type() == "cuda" and dist.is_nccl_available()
+        backend = "cpu:gloo,cuda:nccl" if has_nccl else "gloo"
+        dist.init_process_group(backend, store=make_local_store(), rank=0, world_size=1)
         return
     store, topology = rendezvous_processes(launch_env)
     configure_network_interfaces(topology)
@@ -129,16 +133,16 @@ def _init_default_group() -> None:
     )
 
 
-def _make_rank_config() -> RankConfig:
+def _make_rank_config(device: torch.device) -> RankConfig:
     size = dist.get_world_size()
-    node_ids = _all_gather_node_ids()
+    node_ids = _all_gather_node_ids(device) if size > 1 else [0]
     names = list(dict.fromkeys(node_ids))
     return RankConfig(
         rank=dist.get_rank(),
         world_size=size,
         num_workers=size,
         role="worker",
-        device=_default_device(),
+        device=device,
         seed=0,
         nodes=tuple(names.index(node_id) for node_id in node_ids),
         make_group=_new_process_group,
@@ -147,19 +151,23 @@ def _make_rank_config() -> RankConfig:
     )
 
 
-def _all_gather_node_ids() -> list[int]:
+def _all_gather_node_ids(device: torch.device) -> list[int]:
     """Return a hash of each rank's node. This sends tensors, since object collectives unpickle what peers send."""
     digest = hashlib.sha256(local_node_info().machine.encode()).digest()
-    node_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=_default_device())
+    node_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=device)
     node_ids = [torch.empty_like(node_id) for _ in range(dist.get_world_size())]
     dist.all_gather(node_ids, node_id)
     return torch.cat(node_ids).tolist()
 
 
-def _default_device() -> torch.device:
-    """The current CUDA device where the default group is NCCL's, else the CPU."""
-    if torch.cuda.is_available() and "nccl" in dist.get_backend_config():
+def _default_device(has_own_group: bool) -> torch.device:
+    """Return the accelerator, unless the script has chosen gloo or its ranks cannot communicate on that device."""
+    device_type = default_device_type()
+    is_free_to_choose = dist.get_world_size() == 1 and not has_own_group
+    if device_type == "cuda" and (is_free_to_choose or "nccl" in dist.get_backend_config()):
         return torch.device("cuda", torch.cuda.current_device())
+    if device_type == "mps" and is_free_to_choose:
+        return torch.device("mps", 0)
     return torch.device("cpu")
 
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.exchange_options import ExchangeOptions
+from geartrain.common.devices import drawing_device
 from geartrain.common.errors import IncompatibleComponents
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
@@ -98,12 +99,13 @@ def draw_positions(numel: int, count: int, generator: torch.Generator, device: t
 
     The time is proportional to `count`. A random permutation of a large model would take longer than a step.
     """
+    source = drawing_device(generator, device)
     stride = numel // max(1, count)
-    positions = torch.randint(max(1, stride), (count,), generator=generator, device=device)
-    positions.add_(torch.arange(count, device=device), alpha=stride)
+    positions = torch.randint(max(1, stride), (count,), generator=generator, device=source)
+    positions.add_(torch.arange(count, device=source), alpha=stride)
     # Without this rotation, the elements after the last full stride would never be drawn.
-    rotation = torch.randint(max(1, numel), (), generator=generator, device=device)
-    return positions.add_(rotation).remainder_(numel)
+    rotation = torch.randint(max(1, numel), (), generator=generator, device=source)
+    return positions.add_(rotation).remainder_(numel).to(device)
 
 
 class RandomFragment(Fragment):

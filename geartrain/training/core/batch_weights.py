@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from geartrain.common.devices import float64_device
 from geartrain.common.errors import RunError
 from geartrain.training.core.context import Context
 
@@ -64,7 +65,7 @@ class ValidatedBatchWeight:
         # Use a separate group so that this does not queue behind the strategy's in-flight collectives.
         if self._group is None:
             self._group = self._ctx.group(range(self._ctx.num_workers))
-        device = "cpu" if self._ctx.device.type == "mps" else self._ctx.device  # which has no float64
+        device = float64_device(self._ctx.device)
         sent = torch.tensor([local_weight], dtype=torch.float64, device=device)
         gathered = [torch.empty_like(sent) for _ in range(self._ctx.num_workers)]
         dist.all_gather(gathered, sent, group=self._group)

@@ -195,14 +195,15 @@ class Context(ABC):
         """
 
     def shared_rng(self, purpose: str) -> torch.Generator:
-        """Return a new generator on `device` that draws the same numbers on all ranks, without communication.
+        """Return a new CPU generator that draws the same numbers on all ranks, without communication.
 
         It is seeded from `(seed, purpose)` alone. Put the step into `purpose`, as in `f"mask {step}"`, to get new
         numbers in each step that are also the same after a resume, and on a worker that joins later.
+
+        Draw on the CPU, and move the result to `device`. A GPU's own generator would give other numbers.
         """
-        device = "cpu" if self.device.type == "meta" else self.device
         # The rank -1 belongs to no worker, so this stream differs from every worker's own.
-        return torch.Generator(device).manual_seed(derive_seed(self.seed, -1, purpose))
+        return torch.Generator("cpu").manual_seed(derive_seed(self.seed, -1, purpose))
 
     @abstractmethod
     def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:

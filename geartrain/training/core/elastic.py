@@ -126,17 +126,35 @@ def optimizer_options(optimizer: Optimizer) -> list[dict[str, Any]]:
         values: Iterable[object] = value if isinstance(value, tuple) else [value]
         return all(isinstance(item, int | float | Tensor) and not isinstance(item, bool) for item in values)
 
-    return [{name: value for name, value in group.items() if is_numeric(value)} for group in optimizer.param_groups]
+    groups = []
+    for group in optimizer.param_groups:
+        groups.append({name: _as_numbers(value) for name, value in group.items() if is_numeric(value)})
+    return groups
+
+
+def _as_numbers(value: Any) -> Any:
+    if isinstance(value, tuple):
+        return tuple(_as_numbers(item) for item in value)
+    return value.item() if isinstance(value, Tensor) and value.numel() == 1 else value
+
+
+def adapt_option(own: Any, received: Any) -> Any:
+    """Return another node's optimizer option in the form of this node's `own`: a number, a tensor, or a tuple of them.
+
+    A tensor is changed in place, because a compiled step or a CUDA graph may have captured it.
+    """
+    if isinstance(own, tuple):
+        return tuple(adapt_option(*pair) for pair in zip(own, received, strict=True))
+    if isinstance(own, Tensor):
+        return own.copy_(torch.as_tensor(received, dtype=own.dtype))
+    return _as_numbers(received) if isinstance(own, int | float) else received
 
 
 def load_optimizer_options(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
     """Restore the result of `optimizer_options`."""
     for group, options in zip(optimizer.param_groups, groups, strict=True):
         for name, value in options.items():
-            if isinstance(group.get(name), Tensor):  # a compiled step has captured it
-                group[name].copy_(value)
-            else:
-                group[name] = value
+            group[name] = adapt_option(group.get(name), value)
 
 
 class ElasticNode(ABC):

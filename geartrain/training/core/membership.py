@@ -31,12 +31,14 @@ class Members:
             to older weights, so its weight in this round must be zero.
         node_share: In an elastic job, a worker knows its weight only relative to the others of its node. This is the
             factor that makes it relative to all members.
+        mixes_devices: Whether the members may have different types of device. The group then takes CPU tensors too.
     """
 
     group: dist.ProcessGroup
     nodes: tuple[int, ...]
     rejoined: bool = False
     node_share: float = 1.0
+    mixes_devices: bool = False
 
 
 class SharedState(Protocol):

@@ -62,12 +62,15 @@ class OptimizerStep:
     Attributes:
         parameters: This rank's trainable parameters. Tied parameters appear once.
         scheduler, scaler: None unless the task has a schedule, or computes in float16.
+        skips_next_update: Set this after an overflow on another node, whatever the precision of this one.
         last_grad_norm: The gradient norm that `clip` last found, on the device.
         measures_grad_norm: Whether `clip` finds it even if the task does not clip, provided that takes no collective.
 
     Raises:
         StrategyError: If the optimizer needs a closure.
     """
+
+    skips_next_update = False
 
     def __init__(
         self,
@@ -215,7 +218,9 @@ class OptimizerStep:
 
     def update(self) -> None:
         """Step the optimizer, unless the gradients overflowed."""
-        if not (self.scaler and self.scaler.overflowed):
+        if self.skips_next_update:
+            self.skips_next_update = False
+        elif not (self.scaler and self.scaler.overflowed):
             self._step_optimizer()
 
     def _step_optimizer(self) -> None:

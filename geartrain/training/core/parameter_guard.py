@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from geartrain.common.compute_accounting import untimed
+from geartrain.common.devices import float64_device
 from geartrain.common.errors import StrategyError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.data_attribute import set_data
@@ -371,8 +372,7 @@ def _compute_checksums(parameters: Iterable[tuple[str, nn.Parameter]]) -> _Check
             if type(parameter) is not nn.Parameter or parameter.layout is not torch.strided or parameter.is_meta:
                 continue
             values = torch.view_as_real(parameter) if parameter.is_complex() else parameter
-            if values.is_mps:  # which has no float64
-                values = values.cpu()
+            values = values.to(float64_device(values.device))
             sums = torch.zeros(2, dtype=torch.float64, device=values.device)
             for chunk in values.reshape(-1).split(_CHECKSUM_CHUNK_ELEMENTS):
                 precise = chunk.double()

@@ -72,6 +72,7 @@ class TaskBackward(Stateful):
         self._items_per_sample: float | Tensor = 1.0
         self._own_items: tuple[float | Tensor, int] = (1.0, 1)
         self._finite_flags: list[Tensor] = []
+        self._loss: Tensor | None = None
         self._overflow_counts: tuple[float, ...] | None = None
         self._hooks: list[RemovableHandle] = []
         self.add_parameters(trainable_parameters(model))
@@ -165,6 +166,8 @@ class TaskBackward(Stateful):
                     signal(total.mean - total.mean)  # unlike an `if`, this does not wait for the device
             self.count_loss_items(loss, microbatch, last=self.in_last_microbatch)
             self.after_microbatch(self.backward(loss, microbatch, microbatch.weight))
+        if self.scaler:
+            self._loss = total.mean
         return total
 
     @repeatable_hook
@@ -179,6 +182,16 @@ class TaskBackward(Stateful):
         self._finite_flags.append(is_finite)
         # An infinity would stay in a strategy's state, such as its residuals, even though the step is skipped.
         return torch.where(is_finite, gradient / self.scaler.scale, 0)
+
+    def has_overflow(self) -> bool:
+        """Return whether a finite loss has given infinite gradients, between `accumulate` and `check_overflow`."""
+        if self._loss is None or not self._finite_flags:
+            return False
+        return bool(self._loss.isfinite()) and not torch.stack(self._finite_flags).all()
+
+    def assume_overflow(self) -> None:
+        """Make `check_overflow` report one, because another node has had it."""
+        self._overflow_counts = (1, 0)
 
     def count_overflows(self, loss: Tensor, group: dist.ProcessGroup | None) -> None:
         """Count the ranks of `group` with a float16 overflow in this step. Otherwise `check_overflow` does."""
@@ -204,6 +217,7 @@ class TaskBackward(Stateful):
         """Forget the overflows of this step."""
         self._overflow_counts = None
         self._finite_flags = []
+        self._loss = None
 
     def _all_reduce(self, group: dist.ProcessGroup | None, *values: float) -> tuple[float, ...]:
         if group is None or group.size() == 1:

@@ -190,6 +190,13 @@ class TaskWorker(HookedWorker):
         if self._backward.in_last_microbatch:  # earlier micro-batches only accumulate
             self.step_hooks.on_grad_ready(parameter, last=True)
 
+    def has_overflow(self) -> bool:
+        return self._backward.has_overflow()
+
+    def skip_update(self) -> None:
+        super().skip_update()
+        self._backward.assume_overflow()
+
     def _check_overflow(self, loss: Tensor) -> None:
         self._backward.check_overflow(loss)
 

@@ -189,6 +189,14 @@ class HookedWorker(Worker):
         Returns None to abandon the step, if forward reveals that another worker's previous loss was not finite.
         """
 
+    def has_overflow(self) -> bool:
+        """Return whether the gradients that this worker is exchanging have overflowed in float16."""
+        return False
+
+    def skip_update(self) -> None:
+        """Leave out this step's update, because a member's gradients have overflowed."""
+        self._optimizer.skips_next_update = True
+
     def discard_step(self) -> None:
         """Forget a step that `RepeatStep` has interrupted."""
         return

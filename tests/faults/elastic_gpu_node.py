@@ -1,0 +1,203 @@
+"""One node of the jobs in `test_elastic_on_gpus.py`: python -m tests.faults.elastic_gpu_node INDEX WORKERS JOBS
+
+It is a launch of its own, whose ranks reach the server over real sockets. Node 0 begins each job alone, and node 1
+always joins the same round, under `local_sgd` by replaying one. Later, one exchange fails and is repeated.
+"""
+
+import contextlib
+import json
+import os
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import geartrain as gt
+from geartrain.runtime.elastic import replay
+from geartrain.runtime.elastic.node import JobNode
+from geartrain.training.shares import SpeedMeter
+from tests.fake_cuda import kernels
+from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
+
+STEPS = 16
+REQUEST_STEP = 4
+JOIN_STEP = 6
+OVERFLOW_STEP = 8
+FAILURE_STEP = 12
+BATCH = 16
+SAMPLES = torch.randn(STEPS * BATCH, 4, generator=torch.Generator().manual_seed(0))
+
+
+@dataclass(frozen=True)
+class JobCase:
+    """`loop` is "task" or "loop". A node's device is "cpu", "cuda", "cuda without float64" or "cuda with float16"."""
+
+    loop: str
+    strategy: str
+    devices: tuple[str, str]
+
+
+class NodeScript:
+    """Times the join and the failure in one job, and records the weights before each step."""
+
+    def __init__(self, index, name):
+        self.index = index
+        self.name = name
+        self.step = 0
+        self.has_failed = False
+        self.events = set()
+        self.weights = {}
+
+    @contextlib.contextmanager
+    def installed(self):
+        begin_step = JobNode.begin_step
+        finish_round = JobNode.finish_round
+        commit_final_model = JobNode._commit_final_model
+
+        def begin_and_wait(node):
+            assignment = begin_step(node)
+            if assignment is not None and assignment.step != self.step:
+                self.step = assignment.step
+                self._before_step(node)
+            return assignment
+
+        def fail_once(node, membership, succeeded):
+            if self.index == 1 and self.step >= FAILURE_STEP and not self.has_failed:
+                self.has_failed = True
+                succeeded = False
+            return finish_round(node, membership, succeeded)
+
+        def record_and_commit(node):
+            self._record(node, STEPS)  # that commit would make different replicas equal
+            commit_final_model(node)
+
+        methods = {"begin_step": begin_and_wait, "finish_round": fail_once, "_commit_final_model": record_and_commit}
+        with mock.patch.multiple(JobNode, **methods):
+            yield
+
+    def _before_step(self, node):
+        if self.step in (OVERFLOW_STEP, OVERFLOW_STEP + 1):
+            self._record(node, self.step)
+        if self.index == 1 or os.environ["RANK"] != "0":
+            return
+        peers = node._peers.alive
+        if self.step == REQUEST_STEP:
+            Path(f"{self.name}-running").touch()
+            wait_until(lambda: any(peer.job_id and (peer.download or peer.is_ready) for peer in peers().values()))
+        if self.step == JOIN_STEP:
+            wait_until(lambda: any(peer.is_ready for peer in peers().values()))
+
+    def _record(self, node, step):
+        tensors = node._loop.tensors()
+        values = [tensors[name].flatten().cpu() for name, _ in node._loop.model.named_parameters()]
+        self.weights[step] = torch.cat(values).tolist()
+        self.events.update(event.kind for event in node.record.events)
+
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.02)
+
+
+def build_model():
+    return nn.Sequential(nn.Linear(4, 32, bias=False), nn.BatchNorm1d(32), nn.Tanh(), nn.Linear(32, 4))
+
+
+def build_optimizer(model):
+    return torch.optim.AdamW(model.parameters(), lr=0.01, fused=next(model.parameters()).is_cuda)
+
+
+def build_scheduler(optimizer):
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 10 / (10 + step))
+
+
+def loss(model, inputs):
+    return (model(inputs) - inputs.flip(1)).square().mean() / 16
+
+
+def run_task(script, strategy, device, invite):
+    is_half = device.endswith("float16")
+
+    def overflowing_loss(model, batch):
+        factor = 1e6 if is_half and script.step == OVERFLOW_STEP else 1
+        return factor * loss(model, batch[0])
+
+    task = gt.Task(
+        model=build_model,
+        train_data=TensorDataset(SAMPLES),
+        loss=overflowing_loss,
+        optimizer=build_optimizer,
+        lr_scheduler=build_scheduler,
+        max_grad_norm=1.0,
+        ema_decay=0.5,
+        autocast=torch.float16 if is_half else None,
+    )
+    out = f"{script.name}-node-{script.index}"
+    gt.train(task, strategy=strategy, steps=STEPS, batch=BATCH, device=device.split()[0], join=invite, out=out)
+
+
+class RunningLoss:
+    """An object that keeps the tensor of its state dict, as many of users' own do."""
+
+    def __init__(self, device):
+        self.total = torch.zeros(2, device=device)
+
+    def state_dict(self):
+        return {"total": self.total}
+
+    def load_state_dict(self, state):
+        self.total = state["total"]
+
+
+def run_loop(script, strategy, device, invite):
+    """A user's loop, which on a GPU runs on a stream of its own and keeps its learning rate there."""
+    device = device.split()[0]
+    on_gpu = device == "cuda"
+    init_process_group(device)
+    ctx = gt.init(join=invite)
+    with torch.cuda.stream(torch.cuda.Stream()) if on_gpu else contextlib.nullcontext():
+        torch.manual_seed(script.index)
+        model = build_model().to(device)
+        lr = torch.tensor(0.01, device=device) if on_gpu else 0.01
+        optimizer = torch.optim.AdamW(model.parameters(), lr=lr, fused=on_gpu, capturable=on_gpu)
+        running = RunningLoss(device)
+        batches = SAMPLES.to(device).split(BATCH)  # a copy in each step would wait for the stream
+        with gt.attach(strategy, model, optimizer, ctx, state=[running]) as job:
+            for step in job.steps(STEPS, batch_size=BATCH):
+                optimizer.zero_grad()
+                value = loss(model, batches[step][job.share.start : job.share.stop])
+                value.backward()
+                optimizer.step()
+                running.total += value.detach().expand(2)
+        [group] = optimizer.param_groups
+        assert group["fused"] == group["capturable"] == on_gpu
+        assert group["lr"] is lr if on_gpu else isinstance(group["lr"], float)
+    dist.destroy_process_group()
+
+
+def run_rank(index, cases):
+    replay.MIN_REPLAY_BYTES = 0
+    SpeedMeter.speed = None  # so that all runs have the same shares
+    if any(case.devices[index].endswith("without float64") for case in cases):
+        kernels.unsupported_dtypes.add(torch.float64)
+    for number, case in enumerate(cases):
+        script = NodeScript(index, f"job-{number}")
+        if index == 1:
+            wait_until(Path(f"{script.name}-running").exists)
+        run = run_task if case.loop == "task" else run_loop
+        with script.installed():
+            run(script, case.strategy, case.devices[index], f"{script.name}/invite")
+        assert script.events == {"joined"}
+        assert script.has_failed or index == 0
+        Path(f"{script.name}-node-{index}-rank-{os.environ['RANK']}.json").write_text(json.dumps(script.weights))
+
+
+if __name__ == "__main__":
+    given_cases = [JobCase(*values) for values in json.loads(sys.argv[3])]
+    launch_with_fake_gpus(lambda: run_rank(int(sys.argv[1]), given_cases), int(sys.argv[2]))
