@@ -48,3 +48,10 @@ def float64_device(device: torch.device) -> torch.device:
 def drawing_device(generator: torch.Generator, target: torch.device) -> torch.device:
     """Return where to draw the random numbers of `generator` that are needed on `target`."""
     return target if target.type == "meta" else generator.device
+
+
+def upload(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Return `tensor` on `device`, without waiting for the work that is queued on a CUDA device."""
+    if tensor.is_cpu and device.type == "cuda":
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)

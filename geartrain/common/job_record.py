@@ -116,7 +116,6 @@ class Report(Message):
         is_finite: Whether its own contribution was finite.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
         projections: Random projections of the state that should be equal on all nodes.
-        has_overflow: Whether its script's loss scaler has overflowed. It has then sent zeros, and all skip the step.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
         value: Its argument of `ElasticNode.all_gather`.
     """
@@ -132,7 +131,6 @@ class Report(Message):
     is_finite: bool = True
     has_overflow: bool = False
     projections: tuple[float, ...] = ()
-    has_overflow: bool = False
     data_checksum: tuple[int, int] | None = None
     value: JsonValue = None
 

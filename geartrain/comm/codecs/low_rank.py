@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from geartrain.comm.codecs.base import BucketSpec, Codec, CodecState, Payload, at_least_fp32
-from geartrain.common.devices import drawing_device
+from geartrain.common.devices import drawing_device, upload
 
 
 @dataclass(frozen=True)
@@ -150,4 +150,5 @@ def _fill_normal(tensor: Tensor, generator: torch.Generator) -> Tensor:
     device = drawing_device(generator, tensor.device)
     if device == tensor.device:
         return tensor.normal_(generator=generator)
-    return tensor.copy_(torch.empty_like(tensor, device=device).normal_(generator=generator))
+    values = torch.empty(tensor.shape, dtype=tensor.dtype, device=device).normal_(generator=generator)
+    return tensor.copy_(upload(values, tensor.device))

@@ -17,7 +17,7 @@ from geartrain.comm.codecs.base import (
     Payload,
     nan_if_nonfinite,
 )
-from geartrain.common.devices import drawing_device
+from geartrain.common.devices import drawing_device, upload
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +51,7 @@ class RandomK(Codec):
         """Return `(values, indices)` of a random subset of the 1-D tensor `x`."""
         k = max(1, int(self.density * x.numel()))
         indices = torch.randperm(x.numel(), generator=shared, device=drawing_device(shared, x.device))[:k]
-        indices = indices.to(x.device)
+        indices = upload(indices, x.device)
         # `x[0]` signals a non-finite loss but may not be selected, so pass the signal on in the values.
         values = x[indices].add_(nan_if_nonfinite(x[:1]))
         return values, indices

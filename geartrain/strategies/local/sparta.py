@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.exchange_options import ExchangeOptions
-from geartrain.common.devices import drawing_device
+from geartrain.common.devices import drawing_device, upload
 from geartrain.common.errors import IncompatibleComponents
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
@@ -105,7 +105,7 @@ def draw_positions(numel: int, count: int, generator: torch.Generator, device: t
     positions.add_(torch.arange(count, device=source), alpha=stride)
     # Without this rotation, the elements after the last full stride would never be drawn.
     rotation = torch.randint(max(1, numel), (), generator=generator, device=source)
-    return positions.add_(rotation).remainder_(numel).to(device)
+    return upload(positions.add_(rotation).remainder_(numel), device)
 
 
 class RandomFragment(Fragment):
