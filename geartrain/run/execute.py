@@ -11,11 +11,12 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from geartrain.common.errors import NodeRefusedError, RunError
+from geartrain.common.errors import ConfigurationError, NodeRefusedError, RunError
+from geartrain.common.options import Option
 from geartrain.common.output_files import remove_outputs, write_files_atomically
 from geartrain.common.storage import exists, write_file
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.common.written_files import RECORD_FILE
+from geartrain.common.written_files import RECORD_FILE, written_files
 from geartrain.run.backend import Backend
 from geartrain.run.callbacks import RunCallbacks
 from geartrain.run.choice import format_choice
@@ -102,8 +103,8 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         folder = options.out
         if folder is None and options.keep_model:
             folder = _temporary_folder(launch, startup.disks, stack)
-        may_be_refused = options.join is not None and not options.overwrite
-        if may_be_refused and options.out is not None and startup.disks.is_leader(launch.rank):
+        if options.join is not None and options.out is not None and startup.disks.is_leader(launch.rank):
+            _check_nothing_is_overwritten(options.out, options)
             stack.enter_context(_restoring_files_if_refused(options.out))
         setup = describe_run(run, options, backend, "train")
         callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
@@ -113,6 +114,17 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         saved = launch.on_rank_zero(lambda: callbacks.finish(save_result(result, options, logs)))
         with launch.together():  # all must have read a temporary folder before it is deleted
             return with_models(saved, run.training_task(), options, folder)
+
+
+def _check_nothing_is_overwritten(folder: Path, options: RunOptions) -> None:
+    if options.overwrite and any(written_files(folder, name) for name in _HISTORY_NAMES):
+        raise ConfigurationError(
+            "{} would delete the results in {!r} before the job has accepted this node, and the job may need them\n"
+            "  give {} to continue from them, or another folder",
+            Option("overwrite", True),
+            str(folder),
+            Option("resume", True),
+        )
 
 
 @contextmanager

@@ -68,12 +68,12 @@ _STANDBY_WEIGHT = 1e-9  # not 0, since all other nodes may be gone
 _Measured = TypeVar("_Measured")
 
 
-def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float, seed: int | None) -> ElasticNode:
+def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float) -> ElasticNode:
     """Implement `Context.join_job`. Raises `ConfigurationError` if the invite cannot be read."""
     loaded = Invite.load(invite)
     connect = partial(Client, loaded, timeout=timeout)
     server_id = _digest([loaded.ca, loaded.job])
-    return JobNode(ctx, recorder, connect, timeout=timeout, seed=seed, min_nodes=loaded.min_nodes, server_id=server_id)
+    return JobNode(ctx, recorder, connect, timeout=timeout, min_nodes=loaded.min_nodes, server_id=server_id)
 
 
 class _Decision(Message):
@@ -126,7 +126,6 @@ class JobNode(ElasticNode):
     Args:
         connect: Returns a new transport with the given address.
         timeout: Seconds after which a node without progress falls silent, and one that cannot reach the job leaves.
-        seed: See `ElasticNode.seed`. By default, it is random.
         min_nodes: Training waits while the job has fewer nodes.
         server_id: See `JobRecord`.
     """
@@ -138,7 +137,6 @@ class JobNode(ElasticNode):
         connect: Callable[[str], Transport],
         *,
         timeout: float,
-        seed: int | None = None,
         min_nodes: int = 1,
         server_id: str = "",
     ) -> None:
@@ -149,7 +147,7 @@ class JobNode(ElasticNode):
         self._min_nodes = min_nodes
         self._server_id = server_id
         self._workers = NodeWorkers(ctx)
-        self.seed = self._workers.share(secrets.randbits(31))[0] if seed is None else seed
+        self.seed = self._workers.share(secrets.randbits(31))[0]
         self._is_connected = False
         self._participant: Participant | None = None  # only on the first worker
         self._memberships: list[_NodeMembership] = []
@@ -257,7 +255,7 @@ class JobNode(ElasticNode):
         )
 
     def _poll_rendezvous(self, rendezvous: JobRendezvous, *, measures: bool) -> _Decision:
-        if not rendezvous.poll_job():
+        if not rendezvous.poll_job(measures=measures):
             return _Decision(action="wait")
         if rendezvous.job is not None:
             return _Decision(action="found", job=rendezvous.job.spec)

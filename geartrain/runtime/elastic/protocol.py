@@ -383,6 +383,7 @@ class Participant:
         listed = record.joiner(self._id)
         node = self.peers.own.node if listed is None else listed.replace(needs_repair=False)
         joining = tuple(other for other in record.joining if other.id != self._id)
+        node = node.replace(name=_unused_name(self.peers.own.node.name, record))
         record = record.replace(members=(*record.members, node), joining=joining)
         if listed is None or not listed.needs_repair:
             record = record.with_event("joined", node, time.time())
@@ -419,12 +420,13 @@ class Participant:
     def poll_leave(self, failure: str | None = None) -> bool:
         """Try to remove this node from the record. Return True once that is done, or if the server is unreachable."""
         record = self._read_own_job()
-        if record is None or not (record.member(self._id) or record.joiner(self._id)):
+        node = None if record is None else record.member(self._id) or record.joiner(self._id)
+        if record is None or node is None:
             self.peers.announce(has_left=True)
             return True
         record = record.without(self._id)
         if not record.is_finished:
-            record = record.with_event("left", self.peers.own.node, time.time(), failure or "")
+            record = record.with_event("left", node, time.time(), failure or "")
         self._write(_after_removal(record))
         return False
 
@@ -707,6 +709,13 @@ def _right_to_create(node: Presence) -> tuple[bool, int, bool, int]:
     is_running = node.state is not None and not node.is_waiting
     index = -1 if node.state is None else node.state.index
     return is_running, index, node.job_id is not None, node.step
+
+
+def _unused_name(name: str, record: JobRecord) -> str:
+    """Return `name`, with a number if a member has it already, as when several nodes run on one machine."""
+    taken = {member.name for member in record.members}
+    numbered = [f"{name}-{number}" for number in range(2, len(taken) + 2)]
+    return next(candidate for candidate in [name, *numbered] if candidate not in taken)
 
 
 def _with_shares(record: JobRecord) -> JobRecord:

@@ -35,8 +35,20 @@ class JobRendezvous:
         self._used_plans: set[str] = set()
         self.job: JobRecord | None = None
 
-    def poll_job(self) -> bool:
-        """Return whether it is known if a job exists. Raises `JobLostError` after the timeout."""
+    def poll_job(self, *, measures: bool) -> bool:
+        """Return whether it is known if a job exists. Raises `JobLostError` after the timeout.
+
+        Args:
+            measures: Whether the nodes that find no job choose its strategy together. Otherwise only the one with the
+                lowest ID finds none, and the others wait until it has created the job.
+        """
+        self._peers.announce(is_choosing=measures, is_searching=not measures)
+        is_known = self._look_for_job()
+        if is_known:
+            self._peers.announce(is_searching=False)
+        return is_known
+
+    def _look_for_job(self) -> bool:
         entry = self._transport.read()
         record = None if entry is None else parse_record(entry.value)
         if record is not None and record.job_id != self._previous_job:
@@ -47,8 +59,12 @@ class JobRendezvous:
             raise JobLostError(f"it has waited {self._timeout:g} s for {what}")
         if entry is None or not self._peers.has_discovered_all():
             return False
-        # Any other node is about to create or restore the record.
-        return all(peer.is_choosing for peer in self._peers.alive().values())
+        own = self._peers.own
+        for peer in self._peers.alive().values():
+            waits_for_this_node = peer.is_searching and (own.is_choosing or own.node.id < peer.node.id)
+            if not peer.is_choosing and not waits_for_this_node:  # it is about to create or restore the record
+                return False
+        return True
 
     def poll_batch(self, own: BatchProposal) -> BatchProposal | None:
         """Return the batch sizes of the job, or else those of the first node that has proposed any."""
@@ -63,7 +79,7 @@ class JobRendezvous:
 
     def poll_plan(self) -> MeasuringPlan | None:
         """Return the nodes to measure with, once they are known. The one with the lowest ID proposes them."""
-        self._peers.announce(is_choosing=True, measuring=None)
+        self._peers.announce(measuring=None)
         own = self._peers.own.node
         now = time.monotonic()
         others = [peer for peer in self._peers.alive().values() if peer.is_choosing]

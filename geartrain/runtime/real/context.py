@@ -218,10 +218,10 @@ class RealContext(Context):
                 self._rngs[purpose] = generator.manual_seed(derive_seed(seed, self.rank, purpose))
             return self._rngs[purpose]
 
-    def join_job(self, invite: str, timeout: float | None = None, seed: int | None = None) -> None:
+    def join_job(self, invite: str, timeout: float | None = None) -> None:
         from geartrain.runtime.elastic.node import connect_node  # only elastic jobs need it
 
-        self.elastic = connect_node(self, self.recorder, invite, timeout or DEFAULT_TIMEOUT, seed)
+        self.elastic = connect_node(self, self.recorder, invite, timeout or DEFAULT_TIMEOUT)
 
     def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         name = f"group-{self._num_groups}"

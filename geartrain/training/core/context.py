@@ -177,13 +177,12 @@ class Context(ABC):
         assert group is not None, "this rank is a worker"
         return Members(group=group, nodes=self.nodes[: self.num_workers])
 
-    def join_job(self, invite: str, timeout: float | None = None, seed: int | None = None) -> None:
+    def join_job(self, invite: str, timeout: float | None = None) -> None:
         """Set `elastic`. All workers call this at the same point, before they create their strategy.
 
         Args:
             invite: The invite to an elastic job, or its path.
             timeout: Seconds to wait for the server or the state, and after which a node without progress is given up.
-            seed: See `ElasticNode.seed`. By default, it is random.
         """
         raise ConfigurationError("{} requires a real run, but this one is simulated; leave it out", Option("join"))
 

@@ -185,7 +185,7 @@ class ElasticNode(ABC):
 
     @abstractmethod
     def find_job(self) -> JobSpec | None:
-        """Return what the job on the server trains, or None if no node has created it yet."""
+        """Return what the job on the server trains, or None if there is none and this node is to create it."""
 
     @abstractmethod
     def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:

@@ -3,7 +3,7 @@
 import pytest
 
 import geartrain as gt
-from geartrain.common.errors import NodeRefusedError
+from geartrain.common.errors import ConfigurationError, NodeRefusedError
 
 pytestmark = pytest.mark.extended
 
@@ -24,6 +24,8 @@ def test_a_job_refuses_other_checkpoints_untouched_and_saves_no_secret(job_serve
 
     with pytest.raises(NodeRefusedError, match="lineage"):
         gt.train("digits", steps=4, out=tmp_path / "old", **options)
+    with pytest.raises(ConfigurationError, match="overwrite"):
+        gt.train("digits", steps=4, out=tmp_path / "old", workers=1, overwrite=True)
     assert read_files(tmp_path / "old") == old_files
     with pytest.raises(NodeRefusedError, match="ended"):
         gt.train("digits", steps=4, out=tmp_path / "late", **options)

@@ -3,7 +3,7 @@
 import threading
 import time
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 import torch
@@ -229,3 +229,13 @@ def test_nodes_that_start_together_measure_together_and_later_ones_do_not(server
     assert [future.result(PATIENCE) for future in futures] == [(3, (0, 1, 2))] * 3
     SummingNode(server).totals()
     assert nodes[0].find_strategy_or_measure(measure) == "sum"
+
+
+def test_a_node_waits_for_the_job_that_another_is_about_to_define(server):
+    with closing(server.create_context().elastic) as first, closing(server.create_context().elastic) as second:
+        assert first.find_job() is None
+        found = in_thread(second.find_job)
+        wait_until(first._peers.alive)
+        first.begin(ElasticLoop(nn.Linear(1, 1), [], JobSpec(strategy="sum", batch=BATCH)))
+        first.begin_step()
+        assert found.result(PATIENCE).batch == BATCH
