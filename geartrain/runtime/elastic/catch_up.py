@@ -24,7 +24,7 @@ from geartrain.runtime.elastic.presence import DownloadRequest, Peers, worker_ad
 from geartrain.runtime.elastic.protocol import JobLostError, random_id
 from geartrain.runtime.elastic.replay import StateCopy
 from geartrain.runtime.elastic.state_transfer import receive_state, send_state
-from geartrain.runtime.elastic.transport import Transport
+from geartrain.runtime.elastic.transport import JobTransport
 from geartrain.runtime.elastic.workers import NodeWorkers
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ class StateRoute(Message):
 class _RunningTransfer:
     """One worker's part of a `StateRoute`. A thread sends or receives one state after the other."""
 
-    def __init__(self, transport: Transport, route: StateRoute) -> None:
+    def __init__(self, transport: JobTransport, route: StateRoute) -> None:
         addresses = []
         nodes = []
         for index, node in enumerate([route.donor, route.receiver]):
@@ -86,10 +86,10 @@ class _RunningTransfer:
         self._executor.shutdown(cancel_futures=True)
 
 
-class CatchUp:
+class StateTransfers:
     """A node's transfers. Its first worker calls the `plan_` methods, and all workers then call the others."""
 
-    def __init__(self, transport: Transport, peers: Peers, workers: NodeWorkers) -> None:
+    def __init__(self, transport: JobTransport, peers: Peers, workers: NodeWorkers) -> None:
         self._transport = transport
         self._peers = peers
         self._workers = workers

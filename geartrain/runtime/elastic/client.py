@@ -1,4 +1,4 @@
-"""`Transport` on NATS: a synchronous facade over nats-py. It does not import PyTorch.
+"""`JobTransport` on NATS: a synchronous facade over nats-py. It does not import PyTorch.
 
 Heartbeats, the record and transfers each have their own connections and thread, so that none waits behind another.
 """
@@ -25,7 +25,7 @@ from geartrain.runtime.elastic.heartbeat_process import HEARTBEAT_SECONDS, MAX_H
 from geartrain.runtime.elastic.invite import Invite
 from geartrain.runtime.elastic.lanes import MAX_FRAME_BYTES, Lanes
 from geartrain.runtime.elastic.store import MAX_RECORD_BYTES, REQUEST_SECONDS, RecordStore
-from geartrain.runtime.elastic.transport import Entry, Heartbeat, Transport
+from geartrain.runtime.elastic.transport import JobTransport, PeerHeartbeat, StoreEntry
 
 MAX_MESSAGE_BYTES = 2**17
 
@@ -36,8 +36,8 @@ _RECORD_PATIENCE_SECONDS = 6.0
 _CLOSE_SECONDS = 2.0
 
 
-class Client(Transport):
-    """One worker's connections to the server; see `Transport`. The constructor does not wait for them.
+class Client(JobTransport):
+    """One worker's connections to the server; see `JobTransport`. The constructor does not wait for them.
 
     A forked child, such as a data loader's worker, must not use the client. Closing it there does nothing.
 
@@ -59,7 +59,7 @@ class Client(Transport):
         self._lanes = Lanes(invite, address)
 
         self._store = RecordStore(invite, self._has_news.set)
-        self._last_read: Entry | None = None
+        self._last_read: StoreEntry | None = None
         self._messages = deque[bytes](maxlen=_MAX_MESSAGES)
         subscriptions: dict[str, Callable[[Msg], None]] = {
             self._store.subject: self._store.handle_update,
@@ -91,8 +91,8 @@ class Client(Transport):
         """Why the record cannot be read at the moment, or None."""
         return self._record_connection.error or self._store.error
 
-    def read(self) -> Entry | None:
-        """See `Transport.read`.
+    def read(self) -> StoreEntry | None:
+        """See `JobTransport.read`.
 
         Raises:
             InviteRejectedError: If the server does not match the invite.
@@ -129,10 +129,10 @@ class Client(Transport):
         self._payload = payload
         self._heartbeat_thread.submit(self._send_heartbeat())
 
-    def heartbeats(self) -> Mapping[str, Heartbeat]:
+    def heartbeats(self) -> Mapping[str, PeerHeartbeat]:
         heard = self._heard.copy()
         now = time.monotonic()
-        return {address: Heartbeat(payload, now - arrival) for address, (payload, arrival) in heard.items()}
+        return {address: PeerHeartbeat(payload, now - arrival) for address, (payload, arrival) in heard.items()}
 
     def listening_seconds(self) -> float:
         return self._heartbeat_connection.unbroken_seconds()

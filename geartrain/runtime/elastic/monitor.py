@@ -12,7 +12,7 @@ from geartrain.common.errors import GeartrainError
 from geartrain.common.progress import note_progress, progress_count
 from geartrain.runtime.elastic.group import ElasticGroup
 from geartrain.runtime.elastic.presence import SILENCE_SECONDS, Peers
-from geartrain.runtime.elastic.transport import Transport
+from geartrain.runtime.elastic.transport import JobTransport
 from geartrain.runtime.elastic.workers import WorkerHeartbeats
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
@@ -46,7 +46,12 @@ class NodeMonitor:
     """
 
     def __init__(
-        self, transport: Transport, peers: Peers, workers: WorkerHeartbeats, recorder: RankLogRecorder, timeout: float
+        self,
+        transport: JobTransport,
+        peers: Peers,
+        workers: WorkerHeartbeats,
+        recorder: RankLogRecorder,
+        timeout: float,
     ) -> None:
         self.exchange: WatchedExchange | None = None
         self._transport = transport

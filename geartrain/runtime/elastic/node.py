@@ -26,7 +26,7 @@ from geartrain.common.devices import device_name, synchronize
 from geartrain.common.errors import ConfigurationError, GeartrainError, NodeRefusedError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, Report
 from geartrain.common.progress import note_progress
-from geartrain.runtime.elastic.catch_up import CatchUp, StateRoute
+from geartrain.runtime.elastic.catch_up import StateRoute, StateTransfers
 from geartrain.runtime.elastic.channel import Transfers
 from geartrain.runtime.elastic.client import Client
 from geartrain.runtime.elastic.final_state import agree_on_final_tensors, weighted_means
@@ -46,7 +46,7 @@ from geartrain.runtime.elastic.protocol import (
 from geartrain.runtime.elastic.rendezvous import JobRendezvous
 from geartrain.runtime.elastic.replay import UpdateLog, copy_state, is_worth_replaying, replay_updates
 from geartrain.runtime.elastic.state_transfer import check_state
-from geartrain.runtime.elastic.transport import Transport
+from geartrain.runtime.elastic.transport import JobTransport
 from geartrain.runtime.elastic.workers import NodeWorkers, WorkerHeartbeats, merge_reports
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.training.checksum import tensor_checksum
@@ -76,7 +76,7 @@ def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: 
     return JobNode(ctx, recorder, connect, timeout=timeout, min_nodes=loaded.min_nodes, server_id=server_id)
 
 
-class _Decision(Message):
+class _NodeDecision(Message):
     """What the first worker tells the others. `record` and `is_exact` describe the state that the node has."""
 
     action: StepAction | RoundAction | CommitAction | Literal["found", "measure", "leave", "refused"]
@@ -134,7 +134,7 @@ class JobNode(ElasticNode):
         self,
         ctx: Context,
         recorder: RankLogRecorder,
-        connect: Callable[[str], Transport],
+        connect: Callable[[str], JobTransport],
         *,
         timeout: float,
         min_nodes: int = 1,
@@ -185,7 +185,7 @@ class JobNode(ElasticNode):
         device = device_name(self._ctx.device)
         node = Member(id=self.id, name=socket.gethostname(), device=device, shards=(0,) * self._ctx.num_workers)
         self._peers = Peers(self._transport, node, sends_heartbeats=self._workers.rank == 0)
-        self._catch_up = CatchUp(self._transport, self._peers, self._workers)
+        self._catch_up = StateTransfers(self._transport, self._peers, self._workers)
         heartbeats = WorkerHeartbeats(self._ctx, self.id)
         self._monitor = NodeMonitor(self._transport, self._peers, heartbeats, self._recorder, self._timeout)
         self._is_connected = True
@@ -211,9 +211,9 @@ class JobNode(ElasticNode):
         rendezvous = self._create_rendezvous()
         own = BatchProposal(time=time.time(), batch=batch, loader_batch=loader_batch)
 
-        def poll() -> _Decision:
+        def poll() -> _NodeDecision:
             proposal = rendezvous.poll_batch(own)
-            return _Decision(action="wait" if proposal is None else "found", proposal=proposal)
+            return _NodeDecision(action="wait" if proposal is None else "found", proposal=proposal)
 
         agreed = self._decide(poll).proposal
         assert agreed is not None, "a node that has not joined raises instead of leaving"
@@ -254,15 +254,15 @@ class JobNode(ElasticNode):
             previous_job=self._previous_job,
         )
 
-    def _poll_rendezvous(self, rendezvous: JobRendezvous, *, measures: bool) -> _Decision:
+    def _poll_rendezvous(self, rendezvous: JobRendezvous, *, measures: bool) -> _NodeDecision:
         if not rendezvous.poll_job(measures=measures):
-            return _Decision(action="wait")
+            return _NodeDecision(action="wait")
         if rendezvous.job is not None:
-            return _Decision(action="found", job=rendezvous.job.spec)
+            return _NodeDecision(action="found", job=rendezvous.job.spec)
         if not measures:
-            return _Decision(action="found")
+            return _NodeDecision(action="found")
         plan = rendezvous.poll_plan()
-        return _Decision(action="wait" if plan is None else "measure", plan=plan)
+        return _NodeDecision(action="wait" if plan is None else "measure", plan=plan)
 
     def membership(self, shared_state: SharedState, local: Members, shard: int = 0) -> Membership:
         if not self._memberships:
@@ -350,8 +350,8 @@ class JobNode(ElasticNode):
         self._peers.update(node=self._peers.own.node.replace(speed=speed))
         until_step = self._loop.step + steps
 
-        def poll() -> _Decision:
-            return _Decision(action="found" if self._protocol.poll_standby(until_step, others) else "wait")
+        def poll() -> _NodeDecision:
+            return _NodeDecision(action="found" if self._protocol.poll_standby(until_step, others) else "wait")
 
         self._decide(poll, is_in_round=False)
         return True
@@ -391,34 +391,34 @@ class JobNode(ElasticNode):
             self._peers.update(is_ready=True)
             self._catch_up.resume()
 
-    def _poll_step(self) -> _Decision:
+    def _poll_step(self) -> _NodeDecision:
         self._peers.update(is_ready=not self._is_replayable or self._catch_up.needs_pause)
         if self._can_stand_by:
             self._protocol.join_on_standby()
         action = self._protocol.poll_step(is_finishing=self._is_finishing)
         record = self._protocol.latest
         if record is None:
-            return _Decision(action=action)
+            return _NodeDecision(action=action)
         if action == "train":
             routes = self._catch_up.plan_uploads(record, is_paused=False) if self._is_replayable else ()
-            return _Decision(action=action, uploads=routes)
+            return _NodeDecision(action=action, uploads=routes)
         is_outsider = bool(record.members) and not record.member(self.id) and not record.joiner(self.id)
         can_follow = self._is_replayable and not record.is_finished and not self._transport.error
         if action == "wait" and is_outsider and can_follow:
             action = "download"
         if self._open is not None:
-            return _Decision(action=action)
+            return _NodeDecision(action=action)
         if action == "pause":
-            return _Decision(action=action, uploads=self._catch_up.plan_uploads(record, is_paused=True))
+            return _NodeDecision(action=action, uploads=self._catch_up.plan_uploads(record, is_paused=True))
         if action == "download":
-            return _Decision(action=action, download=self._catch_up.plan_download(record))
-        return _Decision(action=action)
+            return _NodeDecision(action=action, download=self._catch_up.plan_download(record))
+        return _NodeDecision(action=action)
 
     @property
     def _shared_states(self) -> list[SharedState]:
         return [membership.shared_state for membership in self._memberships]
 
-    def _serve_state(self, decision: _Decision) -> None:
+    def _serve_state(self, decision: _NodeDecision) -> None:
         """Start the uploads of `decision`, and queue what is new for the nodes that follow this one."""
         routes = decision.uploads
         log = self.update_log
@@ -451,7 +451,7 @@ class JobNode(ElasticNode):
         parameters = dict(self._loop.model.named_parameters(remove_duplicate=False))
         return {name: tensor for name, tensor in state["loop"]["untrained"].items() if name in parameters}
 
-    def _transfer_state(self, decision: _Decision) -> None:
+    def _transfer_state(self, decision: _NodeDecision) -> None:
         begin = time.monotonic()
         with self._recorder.record_blocked_time("state of a node"):
             synchronize(self._ctx.device)  # the transfers' threads do not use the loop's stream
@@ -594,7 +594,7 @@ class JobNode(ElasticNode):
         """Return the record of the next round, or None if this node cannot take part. See `Participant.poll_round`."""
         if self.has_left or self.final_step is not None or not self._is_exact:
             return None
-        decision = self._decide(lambda: _Decision(action=self._protocol.poll_round(purpose, share)))
+        decision = self._decide(lambda: _NodeDecision(action=self._protocol.poll_round(purpose, share)))
         return self.record if decision.action == "exchange" else None
 
     def _open_round_exchange(self, record: JobRecord, purpose: str) -> tuple[WatchedExchange, Members]:
@@ -657,12 +657,14 @@ class JobNode(ElasticNode):
         if self.has_left:
             return False
         step = self._loop.step + 1 if self._is_in_step else self._loop.step
-        decision = self._decide(lambda: _Decision(action=self._protocol.poll_commit(report, step, ends_job=ends_job)))
+        decision = self._decide(
+            lambda: _NodeDecision(action=self._protocol.poll_commit(report, step, ends_job=ends_job))
+        )
         return decision.action == "apply"
 
     # --- decisions ----------------------------------------------------------------------------------------------------
 
-    def _decide(self, poll: Callable[[], _Decision], *, is_in_round: bool = True) -> _Decision:
+    def _decide(self, poll: Callable[[], _NodeDecision], *, is_in_round: bool = True) -> _NodeDecision:
         """Call `poll` on the first worker until it no longer says to wait, and return its decision on all workers.
 
         Args:
@@ -696,22 +698,22 @@ class JobNode(ElasticNode):
                 raise _joining_error(decision)
         return decision
 
-    def _share_decision(self, poll: Callable[[], _Decision], is_leaving: bool) -> tuple[_Decision, bool]:
+    def _share_decision(self, poll: Callable[[], _NodeDecision], is_leaving: bool) -> tuple[_NodeDecision, bool]:
         """Return the first worker's decision, and whether any worker is leaving."""
-        decision = _Decision(action="wait")
+        decision = _NodeDecision(action="wait")
         if self._workers.rank == 0:
             try:
                 decision = poll()
             except ConfigurationError as error:
-                decision = _Decision(action="refused", failure=str(error))
+                decision = _NodeDecision(action="refused", failure=str(error))
             except (JobLostError, RunError) as error:
-                decision = _Decision(action="leave", failure=f"{error}{self._connection_error()}")
+                decision = _NodeDecision(action="leave", failure=f"{error}{self._connection_error()}")
         if self._participant is not None:
             decision = decision.replace(record=self._participant.record, is_exact=self._peers.own.is_exact)
         if self._ctx.num_workers == 1:
             return decision, is_leaving
         shared = self._workers.share([decision.encode().decode(), is_leaving])
-        return _Decision.model_validate_json(shared[0][0]), any(leaves for _, leaves in shared)
+        return _NodeDecision.model_validate_json(shared[0][0]), any(leaves for _, leaves in shared)
 
     def _connection_error(self) -> str:
         return f" ({self._transport.error})" if self._transport.error else ""
@@ -846,7 +848,7 @@ def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:
     return Assignment(step=step, start=member.start, stop=member.stop, fraction=fraction)
 
 
-def _joining_error(decision: _Decision) -> GeartrainError:
+def _joining_error(decision: _NodeDecision) -> GeartrainError:
     if decision.action == "refused":
         return NodeRefusedError("this node cannot join: {}", decision.failure)
     if decision.failure is None:

@@ -8,7 +8,7 @@ from typing import Any
 from pydantic import PositiveInt, ValidationError
 
 from geartrain.common.job_record import Identifier, Member, Message, State
-from geartrain.runtime.elastic.transport import Transport
+from geartrain.runtime.elastic.transport import JobTransport
 
 SILENCE_SECONDS = 5.0
 """A node that is not heard for this long has failed."""
@@ -88,7 +88,7 @@ class Peers:
         is_blocked: See `Presence`. Any thread may set these two.
     """
 
-    def __init__(self, transport: Transport, node: Member, *, sends_heartbeats: bool = True) -> None:
+    def __init__(self, transport: JobTransport, node: Member, *, sends_heartbeats: bool = True) -> None:
         self._transport = transport
         self._sends_heartbeats = sends_heartbeats
         self.own = Presence(node=node)
@@ -140,7 +140,7 @@ class Peers:
 
 
 def worker_address(node_id: str, rank: int = 0) -> str:
-    """Return the address of a node's worker on the `Transport`."""
+    """Return the address of a node's worker on the `JobTransport`."""
     return node_id if rank == 0 else f"{node_id}-{rank}"
 
 

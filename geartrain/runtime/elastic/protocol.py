@@ -31,7 +31,7 @@ from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import Identifier, JobRecord, JobSpec, Member, Message, Report, State
 from geartrain.runtime.elastic import rules
 from geartrain.runtime.elastic.presence import SILENCE_SECONDS, Peers, Presence, worker_address
-from geartrain.runtime.elastic.transport import Transport
+from geartrain.runtime.elastic.transport import JobTransport
 
 SHORT_WAIT_SECONDS = 15.0
 """How long the job waits for its lost state before it continues from the newest checkpoint."""
@@ -91,7 +91,7 @@ class Participant:
 
     def __init__(
         self,
-        transport: Transport,
+        transport: JobTransport,
         peers: Peers,
         spec: JobSpec,
         *,

@@ -7,7 +7,7 @@ import time
 from geartrain.common.job_record import JobRecord
 from geartrain.runtime.elastic.presence import BatchProposal, MeasuringPlan, Peers
 from geartrain.runtime.elastic.protocol import JobLostError, parse_record, random_id
-from geartrain.runtime.elastic.transport import Transport
+from geartrain.runtime.elastic.transport import JobTransport
 
 PEER_SECONDS = 10.0
 """How long a node waits for another one with which to measure a link."""
@@ -23,7 +23,7 @@ class JobRendezvous:
     """
 
     def __init__(
-        self, transport: Transport, peers: Peers, *, timeout: float, min_nodes: int, previous_job: str | None
+        self, transport: JobTransport, peers: Peers, *, timeout: float, min_nodes: int, previous_job: str | None
     ) -> None:
         self._transport = transport
         self._peers = peers

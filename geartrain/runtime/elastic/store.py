@@ -15,7 +15,7 @@ from nats.js.kv import KeyValue
 
 from geartrain.runtime.elastic.connection import NETWORK_ERRORS, job_subject
 from geartrain.runtime.elastic.invite import Invite, ServerConnection
-from geartrain.runtime.elastic.transport import Entry
+from geartrain.runtime.elastic.transport import StoreEntry
 
 logger = logging.getLogger(__name__)
 
@@ -45,14 +45,14 @@ class RecordStore:
 
     def __init__(self, invite: Invite, on_change: Callable[[], None]) -> None:
         self.subject = job_subject(invite, "record")
-        self.entry: Entry | None = None
+        self.entry: StoreEntry | None = None
         self.error: str | None = None
         self._bucket_name = f"geartrain-{invite.job}"
         self._key_subject = f"$KV.{self._bucket_name}.{_KEY}"
         self._on_change = on_change
         self._connection: ServerConnection | None = None
         self._bucket: KeyValue | None = None
-        self._newest = Entry(None, 0)  # unlike `entry`, it outlives a disconnect
+        self._newest = StoreEntry(None, 0)  # unlike `entry`, it outlives a disconnect
         self._must_read = asyncio.Event()
 
     def set_connection(self, connection: ServerConnection | None) -> None:
@@ -67,9 +67,9 @@ class RecordStore:
         """Process a message on `subject`."""
         revision = (message.headers or {}).get("Nats-Sequence", "")
         if revision.isdecimal() and len(revision) < 20 and len(message.data) <= MAX_RECORD_BYTES:
-            self._note_write(Entry(message.data or None, int(revision)))
+            self._note_write(StoreEntry(message.data or None, int(revision)))
 
-    async def compare_and_set(self, value: bytes, expected: Entry) -> bool:
+    async def compare_and_set(self, value: bytes, expected: StoreEntry) -> bool:
         """Replace `expected` with `value`. Return False after a conflict, or if the outcome is unknown."""
         if self._connection is None or self.entry != expected:
             return False
@@ -85,7 +85,7 @@ class RecordStore:
             if self.entry == expected:  # usually the winner's write has already arrived
                 self._must_read.set()
             return False
-        self._note_write(Entry(value, reply.seq))
+        self._note_write(StoreEntry(value, reply.seq))
         return True
 
     async def run(self) -> None:
@@ -112,13 +112,13 @@ class RecordStore:
                     logger.warning("Waiting, because %s", self.error)
                     has_warned = True
 
-    def _note_write(self, entry: Entry) -> None:
+    def _note_write(self, entry: StoreEntry) -> None:
         if entry.revision > self._newest.revision:
             self._set_entry(entry)
         elif entry != self._newest:  # it has been overtaken, or the store has lost writes
             self._must_read.set()
 
-    def _set_entry(self, entry: Entry) -> None:
+    def _set_entry(self, entry: StoreEntry) -> None:
         self._newest = entry
         if self._bucket is not None and entry != self.entry:
             self.entry = entry
@@ -138,18 +138,18 @@ class RecordStore:
         if connection is self._connection:
             self._set_entry(entry)
 
-    async def _read(self, connection: ServerConnection) -> Entry:
+    async def _read(self, connection: ServerConnection) -> StoreEntry:
         bucket = self._bucket
         if bucket is None:
             bucket = await self._open_bucket(connection)
         try:
             stored = await bucket.get(_KEY)
-            entry = Entry(stored.value, stored.revision or 0)
+            entry = StoreEntry(stored.value, stored.revision or 0)
         except KeyNotFoundError as error:
             if self._bucket is not None:  # nats-py raises the same error if the whole bucket is gone
                 bucket = await self._open_bucket(connection)
             # A key that was deleted still has a revision.
-            entry = Entry(None, 0 if error.entry is None else error.entry.revision)
+            entry = StoreEntry(None, 0 if error.entry is None else error.entry.revision)
         if connection is self._connection:
             self._bucket = bucket
         return entry

@@ -1,6 +1,6 @@
 """What the round protocol needs from the network: a store for one value, heartbeats, messages and channels.
 
-Each worker has its own `Transport`. Any thread may call its methods. It reconnects by itself until it is closed, and
+Each worker has its own transport. Any thread may call its methods. It reconnects by itself until it is closed, and
 never gives up on a peer: the protocol decides who has failed.
 """
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Entry:
+class StoreEntry:
     """The content of the store. An empty store has no value. Revisions can repeat after the store has lost writes."""
 
     value: bytes | None
@@ -23,21 +23,21 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class Heartbeat:
+class PeerHeartbeat:
     """The last heartbeat of a peer, and its age in seconds."""
 
     payload: bytes
     age: float
 
 
-class Transport(Protocol):
+class JobTransport(Protocol):
     """One worker's connection to the server. Peers know it by an address of letters, digits and hyphens."""
 
     @property
     def error(self) -> str | None:
         """Why the store cannot be read at the moment, or None."""
 
-    def read(self) -> Entry | None:
+    def read(self) -> StoreEntry | None:
         """Return the newest known entry without blocking, or None if it has not been read since the last disconnect."""
 
     def compare_and_set(self, value: bytes, revision: int) -> bool:
@@ -50,7 +50,7 @@ class Transport(Protocol):
     def set_heartbeat(self, payload: Callable[[], bytes | None]) -> None:
         """Send `payload()` to all peers now, and then twice a second. None skips a heartbeat."""
 
-    def heartbeats(self) -> Mapping[str, Heartbeat]:
+    def heartbeats(self) -> Mapping[str, PeerHeartbeat]:
         """Return the last heartbeat from each address."""
 
     def listening_seconds(self) -> float:

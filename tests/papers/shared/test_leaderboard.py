@@ -20,7 +20,7 @@ from geartrain.papers.shared.leaderboard.jobs import (
     TrainedJob,
 )
 from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
-from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score, TunedBatch
+from geartrain.papers.shared.leaderboard.record import JobStandings, MethodRecord, Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import Setting, TrialRunner
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
@@ -52,7 +52,7 @@ def records(tmp_path, monkeypatch):
 
     def write(method, job, *seconds):
         scores = {network.name: Score(seconds=seconds, samples=100) for network in job.networks}
-        found = MethodRecord(is_exact=True, jobs={job.name: JobRecord(definition="", scores=scores)})
+        found = MethodRecord(is_exact=True, jobs={job.name: JobStandings(definition="", scores=scores)})
         record.record_path(method).write_bytes(record.encode_record(found))
 
     return write
@@ -191,7 +191,7 @@ def test_exact_methods_take_the_recorded_steps_of_ddp_until_it_is_trained_again(
     """These steps are made up, as another processor's would differ from ours."""
     job = replace(DIGITS, networks=DIGITS.networks[:1])
     zero1 = RankedMethod.of("zero1")
-    ddp = JobRecord(
+    ddp = JobStandings(
         definition=record.definition(DDP, job),
         fingerprint=update._fingerprint(DDP, job),
         scores={},

@@ -1,4 +1,4 @@
-"""A server and a `Transport` in memory, for nodes that are threads. Failures are noticed at once.
+"""A server and a `JobTransport` in memory, for nodes that are threads. Failures are noticed at once.
 
 with MemoryServer() as server:
     ctx = server.create_context(min_nodes=2)    # one for each thread; `ctx.elastic` is its node
@@ -21,7 +21,7 @@ from geartrain.common.torch_compat.process_group_registry import temporary_proce
 from geartrain.runtime.elastic.channel import Transfers
 from geartrain.runtime.elastic.node import JobNode
 from geartrain.runtime.elastic.protocol import parse_record
-from geartrain.runtime.elastic.transport import Entry, Heartbeat
+from geartrain.runtime.elastic.transport import PeerHeartbeat, StoreEntry
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.context import RankConfig, RealContext
@@ -35,7 +35,7 @@ class MemoryServer(ExitStack):
 
     def __init__(self):
         super().__init__()
-        self.entry = Entry(None, 0)
+        self.entry = StoreEntry(None, 0)
         self.transports = {}
         self.lock = threading.RLock()
         self.frames = queue.SimpleQueue()
@@ -56,7 +56,7 @@ class MemoryServer(ExitStack):
 
     def lose_store(self):
         with self.lock:
-            self.entry = Entry(None, 0)
+            self.entry = StoreEntry(None, 0)
 
     def connect(self, address):
         transport = MemoryTransport(self, address)
@@ -125,7 +125,7 @@ class MemoryTransport:
         with self._server.lock:
             if not self.is_connected or self._server.entry.revision != revision:
                 return False
-            self._server.entry = Entry(value, revision + 1)
+            self._server.entry = StoreEntry(value, revision + 1)
         self._server.wake_all()
         return True
 
@@ -137,7 +137,7 @@ class MemoryTransport:
         heard = {}
         for address, transport in self._server.transports.items():
             if self.is_connected and transport.is_connected and (payload := transport.payload()):
-                heard[address] = Heartbeat(payload, 0.0)
+                heard[address] = PeerHeartbeat(payload, 0.0)
         return heard
 
     def listening_seconds(self):

@@ -12,7 +12,7 @@ from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.runtime.elastic.presence import Peers
 from geartrain.runtime.elastic.protocol import FINISH, JobLostError, Participant, parse_record
-from geartrain.runtime.elastic.transport import Entry, Heartbeat
+from geartrain.runtime.elastic.transport import PeerHeartbeat, StoreEntry
 
 BATCH = 12
 TICK = 0.25
@@ -45,7 +45,7 @@ class SimulatedJob:
         self.noise = noise
         self.now = 0.0
         self.nodes = {}
-        self.log = [Entry(None, 0)]
+        self.log = [StoreEntry(None, 0)]
         self.written = []  # every record, including those that the store has lost
         self.contributions = {}
         self.models = {}  # by state ID
@@ -77,7 +77,7 @@ class SimulatedJob:
     def write(self, value, revision):
         if self.log[-1].revision != revision:
             return False
-        self.log.append(Entry(value, revision + 1))
+        self.log.append(StoreEntry(value, revision + 1))
         self.written.append(self.record)
         return True
 
@@ -110,7 +110,7 @@ class SimulatedJob:
 
 
 class SimulatedNode:
-    """A training loop, and also its `Transport`.
+    """A training loop, and also its `JobTransport`.
 
     Attributes:
         outcome: None while it runs. Then "finished", "left", "killed", or the error.
@@ -202,7 +202,7 @@ class SimulatedNode:
                     node.heard[self.id] = (data, self._job.now)
 
     def heartbeats(self):
-        return {address: Heartbeat(data, self._job.now - time) for address, (data, time) in self.heard.items()}
+        return {address: PeerHeartbeat(data, self._job.now - time) for address, (data, time) in self.heard.items()}
 
     def listening_seconds(self):
         return max(0.0, self._job.now - self._connected_since)

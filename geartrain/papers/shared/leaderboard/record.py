@@ -70,7 +70,7 @@ class TunedBatch:
 
 
 @dataclass(frozen=True, kw_only=True)
-class JobRecord:
+class JobStandings:
     """One method on one job.
 
     Attributes:
@@ -99,7 +99,7 @@ class MethodRecord:
 
     is_exact: bool
     needs_switch: bool = False
-    jobs: Mapping[str, JobRecord] = field(default_factory=dict)
+    jobs: Mapping[str, JobStandings] = field(default_factory=dict)
 
 
 def definition(method: RankedMethod, job: Job) -> str:

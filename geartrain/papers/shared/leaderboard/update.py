@@ -14,7 +14,7 @@ from geartrain.papers.shared.leaderboard.inexact import score_inexact
 from geartrain.papers.shared.leaderboard.jobs import Job, PredictedJob, TrainedJob
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.record import (
-    JobRecord,
+    JobStandings,
     MethodRecord,
     TunedBatch,
     definition,
@@ -41,15 +41,15 @@ def _job_of(method: RankedMethod, job: TrainedJob) -> TrainedJob:
     return job.for_inexact_methods()
 
 
-def run_job(method: RankedMethod, job: Job, folder: Path, progress: ProgressReporter) -> JobRecord:
+def run_job(method: RankedMethod, job: Job, folder: Path, progress: ProgressReporter) -> JobStandings:
     """Return a method's scores on its networks of a job. `folder` keeps finished trainings."""
     if isinstance(job, PredictedJob):
         scores = {network.name: score_predicted(job, method, network) for network in job.networks}
-        return JobRecord(definition=definition(method, job), scores=scores)
+        return JobStandings(definition=definition(method, job), scores=scores)
     return _train_job(method, job, folder, progress)
 
 
-def _train_job(method: RankedMethod, job: TrainedJob, folder: Path, progress: ProgressReporter) -> JobRecord:
+def _train_job(method: RankedMethod, job: TrainedJob, folder: Path, progress: ProgressReporter) -> JobStandings:
     recorded_batches = _recorded_batches(job)
     job = _job_of(method, job)
     trials = TrialRunner(job, folder, progress)
@@ -64,7 +64,7 @@ def _train_job(method: RankedMethod, job: TrainedJob, folder: Path, progress: Pr
         scores = {network.name: score_trained(trials, batches, method, network) for network in job.networks}
     else:
         scores, log = score_inexact(trials, batches, method)
-    found = JobRecord(
+    found = JobStandings(
         definition=definition(method, job), fingerprint=_fingerprint(method, job), scores=scores, trials=log
     )
     if method == DDP:
@@ -114,7 +114,7 @@ def what_changed(method: RankedMethod, job: Job) -> list[str]:
     return changed_values({"predicted seconds": score.mean}, {"predicted seconds": seconds})
 
 
-def _shares_training(recorded: JobRecord, job: TrainedJob) -> bool:
+def _shares_training(recorded: JobStandings, job: TrainedJob) -> bool:
     """Return whether an exact method's scores have the steps of the recorded `ddp`, if there is one."""
     ddp = load_record(DDP)
     if ddp is None or job.name not in ddp.jobs:
@@ -128,7 +128,7 @@ def _shares_training(recorded: JobRecord, job: TrainedJob) -> bool:
     return True
 
 
-def save_job(method: RankedMethod, job: Job, found: JobRecord) -> None:
+def save_job(method: RankedMethod, job: Job, found: JobStandings) -> None:
     """Add one job to the method's record."""
     earlier = load_record(method)
     jobs = {**(earlier.jobs if earlier else {}), job.name: found}
