@@ -1,0 +1,115 @@
+"""Faults in elastic jobs, with a real server and with nodes behind NAT. The jobs are in `elastic_scenarios.py`."""
+
+import os
+
+import pytest
+import torch
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, StrategyError
+from geartrain.runtime.elastic.credentials import create_credentials
+from geartrain.runtime.elastic.invite import Invite
+from tests.job_server import require_nats_server
+
+# The scenarios of one line run at the same time.
+CI_SCENARIOS = [
+    "node_faults_ddp node_faults_delay_and_feedback timeouts ddp_with_feedback",
+    "server_faults_ddp server_faults_delay_and_feedback sharded_ddp",
+]
+SLOW_SCENARIOS = [
+    "node_faults_diloco sharded_diloco two_workers_diloco",
+    "low_rank ring int8 warmup",
+    "streaming sparta cocod_sgd periods_by_time",
+    "unequal_nodes auto",
+    "too_few_nodes slow_link dropped_straggler",
+    "attach_ddp attach_diloco attach_auto",
+    "attach_sharded_ddp attach_sharded_diloco",
+    "trainer trainer_saves",
+    "lightning lightning_saves",
+]
+
+
+@pytest.fixture
+def chaos():
+    require_nats_server()
+    chaos = pytest.importorskip("benchmarks.faults.elastic_chaos")
+    from benchmarks.common import wan
+
+    if not wan.is_available():
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up("the nodes' network needs root, iproute2 and nftables")
+    return chaos
+
+
+@pytest.mark.multi
+@pytest.mark.xdist_group("processes")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "names",
+    [
+        *(pytest.param(names, marks=pytest.mark.extended) for names in CI_SCENARIOS),
+        *(pytest.param(names, marks=pytest.mark.slow) for names in SLOW_SCENARIOS),
+    ],
+)
+def test_scenarios(names, chaos, tmp_path):
+    result = chaos.run_isolated("tests.faults.elastic_scenarios", tmp_path, *names.split(), timeout=800)
+    assert result.returncode == 0, f"the nodes' output is in {tmp_path}"
+
+
+@pytest.mark.extended
+def test_every_scenario_is_listed(chaos):
+    from tests.faults.elastic_scenarios import SCENARIOS
+
+    assert sorted(" ".join(CI_SCENARIOS + SLOW_SCENARIOS).split()) == sorted(SCENARIOS)
+
+
+@pytest.mark.slow
+@pytest.mark.multi
+@pytest.mark.xdist_group("processes")
+@pytest.mark.timeout(7200)
+def test_jobs_survive_100_random_faults(chaos, tmp_path):
+    outcomes = chaos.run_faults(100, tmp_path / "logs")
+    assert [outcome for outcome in outcomes if outcome.problem] == [], f"the nodes' output is in {tmp_path}"
+    assert sum(outcome.has_passed for outcome in outcomes) == 100
+
+
+@pytest.mark.extended
+def test_every_job_gets_every_kind_of_fault(chaos):
+    faults = chaos.random_faults(100, seed=0)
+    for index, setup in enumerate(chaos.SETUPS):
+        kinds = {fault.kind for fault in faults if fault.setup == index}
+        assert kinds >= {*chaos.NODE_FAULTS, *chaos.SERVER_FAULTS, *chaos.STOPS}
+        assert (chaos.CLUSTER_FAULT in kinds) == setup.is_clustered
+
+
+@pytest.fixture(scope="module")
+def invite():
+    credentials = create_credentials()
+    return Invite(("127.0.0.1:1",), "job", credentials.certificate, credentials.token).encode()
+
+
+def task(**options):
+    data = torch.utils.data.TensorDataset(torch.zeros(64, 2), torch.zeros(64, dtype=torch.int64))
+    return gt.Task(
+        model=lambda: torch.nn.Linear(2, 2),
+        train_data=data,
+        loss=lambda model, batch: model(batch[0]).mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
+        **options,
+    )
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", "single", "parameter_server", "dpsgd", "local_sgd:participation=0.5"])
+def test_strategies_that_need_fixed_workers_are_refused(strategy, invite, tmp_path):
+    workers = 1 if strategy == "single" else 2
+    with pytest.raises(StrategyError, match=r"elastic|join"):
+        gt.train(task(), strategy=strategy, workers=workers, steps=1, join=invite, out=tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("task_options", "options"), [({"sync_batch_norm": True}, {}), ({}, {"engine": "simulated"})]
+)
+def test_what_cannot_span_nodes_is_refused(task_options, options, invite):
+    with pytest.raises(ConfigurationError, match="join"):
+        gt.train(task(**task_options), steps=1, join=invite, **options)
