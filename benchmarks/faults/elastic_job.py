@@ -156,6 +156,7 @@ class ElasticJob:
         for name in names:
             if name not in self.workers:
                 self.wan.add(name, nat=True, **self._link)
+                (self.folder / f"{name}.log").touch()
             self.workers[name] = []
             for rank in range(num_workers):
                 worker = FORK.Process(target=self._run_worker, args=(name, rank, num_workers), kwargs=options)

@@ -91,7 +91,7 @@ def server_faults(folder, method):
         stop_time = time.monotonic()
         newest = job.saved_step("b")
         job.start("c")
-        job.wait_until(lambda: job.entries("start", "c") and "Waiting" in job.output("c"), "the blank node waits")
+        job.wait_until(lambda: "job's state" in job.output("c"), "the blank node says why it waits")
         job.start("a")
         job.wait_until(lambda: job.entries("start", "a", stop_time), "the older checkpoint is loaded")
         job.start("b")

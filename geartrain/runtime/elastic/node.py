@@ -672,7 +672,7 @@ class JobNode(ElasticNode):
         """
         begin = time.monotonic()
         grace_seconds = LEAVE_SECONDS if is_in_round else 0.0
-        has_logged = False
+        logged_waits: set[str] = set()
         with self._recorder.record_blocked_time("other nodes"):
             while True:
                 note_progress()
@@ -683,8 +683,8 @@ class JobNode(ElasticNode):
                 if decision.action != "wait":
                     break
                 if self._workers.rank == 0:
-                    if not has_logged and time.monotonic() - begin > _QUIET_SECONDS:
-                        has_logged = self._log_wait()
+                    if time.monotonic() - begin > _QUIET_SECONDS:
+                        self._log_wait(logged_waits)
                     self._transport.wait(_POLL_SECONDS)
         self.waiting_seconds += time.monotonic() - begin
 
@@ -718,14 +718,15 @@ class JobNode(ElasticNode):
     def _connection_error(self) -> str:
         return f" ({self._transport.error})" if self._transport.error else ""
 
-    def _log_wait(self) -> bool:
-        """Say what this node is waiting for, unless that is only a round. Return whether anything was logged."""
+    def _log_wait(self, logged: set[str]) -> None:
+        """Say what this node is waiting for, unless that is only its own round, or is already in `logged`."""
         what = "the server" if self._transport.error else self._participant and self._participant.waiting_for
-        if what:
+        if what and what not in logged:
+            logged.add(what)
             logger.warning("Waiting up to %g s for %s%s", self._timeout, what, self._connection_error())
-        elif self._peers.own.is_waiting:
+        elif not what and self._peers.own.is_waiting and "round" not in logged:
+            logged.add("round")
             logger.warning("Waiting for the job's current round to end")
-        return bool(what) or self._peers.own.is_waiting
 
     def _log_changes(self) -> None:
         """Log new events and members. As warnings, because nothing else shows that a node trains without the others."""
