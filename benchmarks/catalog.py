@@ -164,12 +164,12 @@ BENCHMARKS = (
     ),
     Benchmark("chaos", "faults.chaos:recovery", 40, "100 random faults on three nodes", timed=True, needs=NAMESPACES),
     Benchmark(
-        "quorum-chaos",
-        "faults.quorum_chaos:survival",
-        6,
-        "100 random faults of nodes in a quorum",
+        "elastic-chaos",
+        "faults.elastic_chaos:survival",
+        15,
+        "100 random faults of the nodes and servers of elastic jobs",
         timed=True,
-        needs=f"{NAMESPACES}, and the extra `quorum`",
+        needs=f"{NAMESPACES}, nftables and nats-server",
     ),
     Benchmark(
         "elastic-goodput",

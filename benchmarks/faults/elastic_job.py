@@ -35,12 +35,20 @@ from benchmarks.faults.elastic_reference import Method, TraceEntry, build_model,
 from benchmarks.faults.nodes import append_output_to, preload_modules, send_signal
 from geartrain.cli.errors import report_error
 from geartrain.common.errors import GeartrainError
+from geartrain.runtime.launch.module_settings import remember_module_settings
 
 CLUSTER_SIZE = 3
 FORK = multiprocessing.get_context("fork")
 
 _POLL_SECONDS = 0.1
 _WAIT_SECONDS = 180.0
+_NODE_MODULES = (
+    "geartrain.simulator.runs.backend",
+    "geartrain.simulator.runs.utilization",
+    "geartrain.strategies.local.local_sgd",
+    "geartrain.tuning.auto.run_choice",
+    "torch.distributed.fsdp",
+)
 
 
 def run_isolated(module: str, *args: object, **options: Any) -> subprocess.CompletedProcess:
@@ -54,9 +62,11 @@ def run_isolated(module: str, *args: object, **options: Any) -> subprocess.Compl
 
 def preload() -> None:
     """Import what each node would otherwise import at each launch."""
-    for name in ("geartrain.strategies.local.local_sgd", "torch.distributed.fsdp"):
+    for name in _NODE_MODULES:
         importlib.import_module(name)
     preload_modules()
+    with remember_module_settings():  # fills a cache of the modules' paths
+        pass
 
 
 class ElasticJob:

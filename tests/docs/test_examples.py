@@ -32,7 +32,7 @@ EXCEPTIONS = [
     (
         "README.md",
         ("RUST_LOG=warn torchft_lighthouse", "geartrain train --task my_task.py:task"),
-        "needs several nodes; tests/faults/test_quorum.py starts such jobs",
+        "needs several nodes; tests/faults/test_elastic.py starts such jobs",
     ),
     ("start/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
     ("start/plan.md", "sh ", "needs a GPU; tests/planning/test_job.py trains a tiny model with its script"),
@@ -57,7 +57,7 @@ EXCEPTIONS = [
     ),
     ("research/federated.md", "flower_clients.py", "downloads MNIST; test_federated_page.py runs it on other images"),
     ("train/item-encoders.md", "pretrained_text.py", "downloads a model; test_item_encoder.py loads one from a folder"),
-    ("train/quorum.md", "", "needs several nodes; tests/faults/test_quorum.py starts such jobs"),
+    ("train/quorum.md", "", "needs several nodes; tests/faults/test_elastic.py starts such jobs"),
     ("train/clusters.md", "slow_link.sh", "tests/run/test_slow_link.py runs it, and counts its bytes"),
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),
 ]

@@ -1,5 +1,6 @@
 """The nodes of `elastic_scenarios.py` that have their own training loops."""
 
+import os
 import time
 
 import torch
@@ -21,6 +22,14 @@ from benchmarks.faults.elastic_reference import (
 
 STEPS = 60
 STEP_SECONDS = 0.2
+
+
+def join(timeout):
+    invite = os.environ.pop("GEARTRAIN_JOIN")
+    ctx = gt.init()
+    ctx.join_job(invite, timeout)
+    os.environ["GEARTRAIN_JOIN"] = invite
+    return ctx
 
 
 def random_model(ctx):
@@ -58,7 +67,7 @@ def plain(tracer, strategy, out):
     save(ctx, model, optimizer, out)
 
 
-def trainer(tracer, strategy, out, **options):
+def trainer(tracer, strategy, out, timeout=None):
     from transformers import TrainingArguments
 
     from geartrain.integrations.transformers import GeartrainTrainer
@@ -72,7 +81,7 @@ def trainer(tracer, strategy, out, **options):
             time.sleep(STEP_SECONDS)
             return {"loss": loss(self.model, [x, labels])}
 
-    ctx = gt.init(**options)
+    ctx = join(timeout)
     model = Regression()
     args = TrainingArguments(str(out), max_steps=STEPS, lr_scheduler_type="inverse_sqrt", warmup_steps=2, use_cpu=True)
     rows = [{"x": x, "labels": labels} for x, labels in zip(INPUTS, TARGETS, strict=True)]
@@ -81,7 +90,7 @@ def trainer(tracer, strategy, out, **options):
     save(ctx, model, fitted.optimizer, out)
 
 
-def lightning(tracer, strategy, out, **options):
+def lightning(tracer, strategy, out, timeout=None):
     from lightning.pytorch import LightningModule, Trainer
 
     from geartrain.integrations.lightning import GeartrainStrategy
@@ -99,7 +108,7 @@ def lightning(tracer, strategy, out, **options):
             optimizer = build_optimizer(self)
             return [optimizer], [{"scheduler": build_scheduler(optimizer), "interval": "step"}]
 
-    ctx = gt.init(**options)
+    ctx = join(timeout)
     model = Regression()
     fitted = Trainer(
         strategy=GeartrainStrategy(strategy),

@@ -227,7 +227,7 @@ def nobody_waits_for_the_period_of_a_node_that_was_dropped(folder):
 
 
 def a_library_saves_without_the_server(folder, program, pattern):
-    with ElasticJob(folder, str(DILOCO), program=program, timeout=SHORT_TIMEOUT) as job:
+    with ElasticJob(folder, str(DILOCO), program=program, timeout=20) as job:
         job.start("a")
         job.wait_for_rounds("a")
         job.kill_server()

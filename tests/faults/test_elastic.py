@@ -107,9 +107,7 @@ def test_strategies_that_need_fixed_workers_are_refused(strategy, invite, tmp_pa
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.parametrize(
-    ("task_options", "options"), [({"sync_batch_norm": True}, {}), ({}, {"engine": "simulated"})]
-)
+@pytest.mark.parametrize(("task_options", "options"), [({"sync_batch_norm": True}, {}), ({}, {"engine": "simulated"})])
 def test_what_cannot_span_nodes_is_refused(task_options, options, invite):
     with pytest.raises(ConfigurationError, match="join"):
         gt.train(task(**task_options), steps=1, join=invite, **options)
