@@ -55,7 +55,7 @@ nav:
       - train/tasks.md
       - train/auto.md
       - train/clusters.md
-      - train/quorum.md
+      - train/elastic.md
       - train/sharing-work.md
       - train/model-parallelism.md
       - train/item-encoders.md

@@ -28,7 +28,7 @@ def status(
             metavar="INVITE",
             envvar="GEARTRAIN_JOIN",
             show_envvar=False,
-            help="The invite from `geartrain serve`, or its path. (default: $GEARTRAIN_JOIN)",
+            help="The invite from `geartrain serve`, or its path, here or in $GEARTRAIN_JOIN.",
             show_default=False,
         ),
     ],

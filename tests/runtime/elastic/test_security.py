@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import os
+import pickle
 import socket
 import ssl
 import subprocess
@@ -11,7 +12,7 @@ import sys
 import textwrap
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 
 import pytest
@@ -21,8 +22,10 @@ from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.redaction import redact_invites
 from geartrain.run.config import TrainConfig
+from geartrain.runtime.elastic.client import Client
 from geartrain.runtime.elastic.credentials import SERVER_NAME, create_credentials
 from geartrain.runtime.elastic.invite import InviteRejectedError, connect, split_address
+from geartrain.runtime.elastic.state_transfer import receive_state
 
 CREDENTIALS = create_credentials()
 INVITE = gt.Invite(("127.0.0.1:1",), "job", CREDENTIALS.certificate, CREDENTIALS.token, server_name=SERVER_NAME)
@@ -129,6 +132,19 @@ def test_impostor_does_not_get_the_token(tmp_path, monkeypatch, offers_tls):
         with pytest.raises(InviteRejectedError):
             asyncio.run(connect(invite, name="node"))
         assert received.result() == b""
+
+
+@pytest.mark.extended
+def test_pickled_state_is_not_loaded(job_server, tmp_path):
+    class Payload:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "created"),)
+
+    with closing(Client(job_server.invite, "a")) as sender, closing(Client(job_server.invite, "b")) as receiver:
+        sender.channel("state", ["a", "b"]).send(1, 0, pickle.dumps(Payload()))
+        with pytest.raises(RuntimeError, match="invalid state"):
+            receive_state(receiver.channel("state", ["a", "b"]), 0, [])
+    assert not (tmp_path / "created").exists()
 
 
 @pytest.mark.parametrize("text", MISTYPED.values(), ids=MISTYPED)

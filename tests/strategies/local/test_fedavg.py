@@ -162,7 +162,7 @@ def test_only_the_sampled_clients_reach_the_server(options):
     torch.testing.assert_close(train("fedavg").model.state_dict(), train("local_sgd").model.state_dict())
 
 
-def test_an_elastic_job_cannot_have_a_server():
+def test_an_elastic_job_cannot_have_a_parameter_server():
     assert not parse("fedavg").supports_elastic and not parse("ddp:exchange=server").supports_elastic
     assert parse("fedavg:exchange=auto").supports_elastic
 
