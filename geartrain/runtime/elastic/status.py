@@ -12,7 +12,7 @@ from rich.table import Table
 from geartrain.common.job_record import Event, JobRecord, Member
 from geartrain.common.number_format import format_metric, format_throughput
 from geartrain.common.result import DisplayItem, Paragraph, as_text
-from geartrain.common.terminal_text import escape_control_characters
+from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters
 from geartrain.runtime.elastic.presence import Presence
 
 JobPhase = Literal["not started", "training", "waiting for nodes", "stopped", "failed", "finished"]
@@ -21,6 +21,7 @@ NodePhase = Literal[
 ]
 
 _DEPARTURES: dict[str, NodePhase] = {"failed": "disconnected", "left": "left", "evicted": "evicted"}
+_GAP = "   "
 _SHOWN_EVENTS = 3
 _OVERDUE_SECONDS = 60
 
@@ -118,9 +119,13 @@ class JobStatus:
             parts.append(f"loss {format_metric(self.loss)}")
         if self.seconds_left is not None:
             parts.append(f"{_format_rough_time(self.seconds_left)} left")
-        if self.speedup is not None:
-            parts.append(f"{self.speedup:.1f}x the throughput of {self.fastest_node} alone")
-        return "   ".join(parts)
+        progress = _GAP.join(parts)
+        if self.speedup is None:
+            return progress
+        speedup = f"{self.speedup:.1f}x the throughput of {self.fastest_node} alone"
+        if len(progress + _GAP + speedup) > TERMINAL_WIDTH:
+            return f"{progress}\n{speedup}"
+        return progress + _GAP + speedup
 
     def _summary(self) -> str:
         parts = [f"{self.strategy} at step {self.step}"]
@@ -146,8 +151,11 @@ def summarize_job(record: JobRecord | None, alive: Mapping[str, Presence], min_n
     spec = record.spec
     phase = _job_phase(record, alive, min_nodes)
     nodes = [_member_status(record, phase, member, alive.get(member.id)) for member in record.members]
-    nodes += [_newcomer_status(node) for node_id, node in alive.items() if record.member(node_id) is None]
-    nodes += _departed_nodes(record, {node.name for node in nodes}, now)
+    newcomers = []
+    if not record.is_finished:  # after the end, a node outside the record is about to exit
+        newcomers = [_newcomer_status(node) for node_id, node in alive.items() if record.member(node_id) is None]
+    nodes += newcomers
+    nodes += _departed_nodes(record, {node.name for node in newcomers}, now)
     status = JobStatus(
         state=phase,
         job_id=record.job_id,
@@ -224,11 +232,16 @@ def _newcomer_status(presence: Presence) -> NodeStatus:
     return NodeStatus(name=presence.node.name, device=presence.node.device, state=state)
 
 
-def _departed_nodes(record: JobRecord, present: set[str], now: float) -> Iterator[NodeStatus]:
+def _departed_nodes(record: JobRecord, newcomers: set[str], now: float) -> Iterator[NodeStatus]:
     # A node that is started again has a new ID, but the same name.
-    last_events: dict[str, Event] = {event.name: event for event in record.events}
-    for name, event in last_events.items():
-        if name not in present and event.kind in _DEPARTURES:
+    departures: dict[str, Event] = {}
+    for event in record.events:
+        if event.kind in _DEPARTURES:
+            departures[event.name] = event
+        elif event.kind == "joined":
+            departures.pop(event.name, None)
+    for name, event in departures.items():
+        if name not in newcomers and record.member(event.node_id) is None:
             absent = max(now - event.time, 0.0)
             yield NodeStatus(name=name, device=event.device, state=_DEPARTURES[event.kind], absent_seconds=absent)
 

@@ -80,6 +80,15 @@ def test_node_without_a_share_stands_by():
     assert [node.state for node in status.nodes] == ["training", "training", "standby"]
 
 
+def test_failed_node_is_listed_until_its_machine_joins_again():
+    twin = PC.replace(id="d")
+    record = RECORD.replace(events=()).with_event("failed", twin, NOW)
+    assert [node.state for node in summarize(record).nodes] == ["training", "training", "disconnected"]
+    restarted = PC.replace(id="e")
+    record = record.replace(members=(PC, VM, restarted)).with_event("joined", restarted, NOW)
+    assert [node.state for node in summarize(record, alive=record.members).nodes] == ["training"] * 3
+
+
 def test_names_cannot_control_the_terminal():
     text = str(summarize(RECORD.replace(members=(PC.replace(name="[/x]\x1b[2J"), VM))))
     assert "\x1b" not in text
