@@ -12,14 +12,13 @@ import torch
 from torch import nn
 
 import geartrain
-from geartrain.strategies import parse
 
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Two spirals, a small network.")
     parser.add_argument("--strategy", default="ddp", help="name:key=value,...")
     parser.add_argument("--steps", type=int, default=60)
-    parser.add_argument("--batch", type=int, default=32, help="samples of a worker in a backward")
+    parser.add_argument("--batch", type=int, default=64, help="samples of all workers in a backward")
     parser.add_argument("--accumulate", type=int, default=1, help="backwards in a step")
     parser.add_argument("--clip", type=float, default=5.0, help="largest norm of the gradient")
     parser.add_argument("--autocast", action="store_true", help="compute in bf16 where that is safe")
@@ -45,21 +44,24 @@ def main() -> None:
     torch.manual_seed(0)
     for layer in model[::2]:
         layer.reset_parameters()
-    data = torch.Generator().manual_seed(1 + ctx.rank)  # each worker draws different samples
 
-    with geartrain.attach(parse(options.strategy), model, optimizer, ctx, num_microbatches=options.accumulate):
-        for step in range(options.steps):
-            optimizer.zero_grad()
-            for _ in range(options.accumulate):
-                points, labels = (tensor.to(ctx.device) for tensor in spirals(options.batch, data))
-                with torch.autocast(ctx.device.type, torch.bfloat16, enabled=options.autocast):
-                    loss = nn.functional.cross_entropy(model(points), labels)
-                (loss / options.accumulate).backward()
-            norm = nn.utils.clip_grad_norm_(model.parameters(), options.clip)
-            optimizer.step()
-            scheduler.step()
-            if ctx.rank == 0 and step % 20 == 19:
-                print(f"step {step + 1}  loss {loss.item():.4f}  gradient {norm.item():.4f}")
+    job = geartrain.attach(
+        options.strategy, model, optimizer, schedulers=[scheduler], num_microbatches=options.accumulate
+    )
+    for step in job.steps(options.steps, batch_size=options.batch):
+        data = torch.Generator().manual_seed(step)  # the same global batch on all workers
+        optimizer.zero_grad()
+        for _ in range(options.accumulate):
+            points, labels = (tensor[job.share].to(ctx.device) for tensor in spirals(options.batch, data))
+            with torch.autocast(ctx.device.type, torch.bfloat16, enabled=options.autocast):
+                loss = nn.functional.cross_entropy(model(points), labels)
+            (loss / options.accumulate).backward()
+        norm = nn.utils.clip_grad_norm_(model.parameters(), options.clip)
+        optimizer.step()
+        scheduler.step()
+        if ctx.rank == 0 and step % 20 == 19:
+            print(f"step {step + 1}  loss {loss.item():.4f}  gradient {norm.item():.4f}")
+    job.finish()
 
     weight = sum(parameter.detach().double().abs().sum().item() for parameter in model.parameters())
     print(f"worker {ctx.rank} of {ctx.num_workers}: sum of all |weights| {weight:.9f}")

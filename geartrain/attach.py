@@ -79,6 +79,7 @@ def attach(
         schedulers: The learning rate schedulers. They are part of `job.state_dict()`, and are sent to nodes that join.
         scaler: The loop's `GradScaler`. Each node of an elastic job may have its own, or none.
         state: Other objects with `state_dict` and `load_state_dict` to save and send, such as a moving average.
+            Modules among them are averaged over the replicas when the job ends.
         num_microbatches: Backward passes per optimizer step. Only the last one communicates. This and `last_backward`
             are read from an optimizer that Accelerate has prepared.
         batch_weight: Returns this worker's fraction of the global batch; called once per step, during the last backward

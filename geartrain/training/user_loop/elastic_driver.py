@@ -198,6 +198,8 @@ class ElasticStepDriver(StepDriver):
         assignment = self.node.begin_step()
         # The loop's body clips, and steps schedulers. A node cannot follow without it, so it stands by outside the job.
         while assignment is not None and assignment.fraction == 0 and self.plan.local_samples is None:
+            if self.node.record is None or self.node.id not in self.node.record.reports:
+                break  # it has joined in the middle of a round, and may get a share after that
             meter = copy.deepcopy(self._meter)
             for _ in range(self._standby_steps):
                 meter.add(0, 0.0)
@@ -385,6 +387,9 @@ class _UserLoop(ElasticLoop):
 
     def introduce(self, member: Member) -> Member:
         return self._driver.introduce(member)
+
+    def tensors(self) -> dict[str, Tensor]:
+        return super().tensors() | self._driver.extra_tensors()
 
     def round_weight(self, assignment: Assignment) -> float:
         if self.spec.batch is None:

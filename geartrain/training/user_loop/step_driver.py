@@ -14,10 +14,12 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.training.core.context import Context
+from geartrain.training.core.local_shards import is_dtensor, local_tensor
 from geartrain.training.core.stateful import on_devices_of
 from geartrain.training.shares import Capacity, SpeedMeter, divide, share_ranges
 from geartrain.training.task.rng import seed_rng
 from geartrain.training.user_loop.choice import ChoosesStrategy
+from geartrain.training.user_loop.fsdp_replicas import is_only_fsdp
 from geartrain.training.user_loop.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
 
 if TYPE_CHECKING:
@@ -127,6 +129,11 @@ class StepDriver:
             raise StrategyError(
                 "this job already has its training data.\n"
                 "  shard one loader, before the first step; evaluation loaders stay as they are"
+            )
+        if any(is_dtensor(parameter) for parameter in self._model.parameters()) and not is_only_fsdp(self._model):
+            raise StrategyError(
+                "the ranks of a tensor-parallel model need the same samples, so the job cannot divide its batches.\n"
+                "  let each replica load its own batches in job.steps(count)"
             )
         if self.dispatcher.has_user_batch_weight:
             raise StrategyError("the job knows the weights of the shares that it assigns; leave out batch_weight")
@@ -286,6 +293,25 @@ class StepDriver:
         """Run the strategy's last exchanges."""
         self.end_step_if_taken()
         self.dispatcher.finish()
+        if self.ctx.num_workers > 1 and self._replica_size == 1 and not self.dispatcher.step_hooks.sums_gradients:
+            for tensor in self.extra_tensors().values():
+                if tensor.is_floating_point():
+                    total = tensor.to(self.ctx.device, torch.promote_types(tensor.dtype, torch.float32), copy=True)
+                    dist.all_reduce(total, group=self._own_group())
+                    tensor.copy_(total / self.ctx.num_workers)
+
+    def extra_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors of the modules in `extra_state`, which are averaged at the end.
+
+        With local updates, each worker has a moving average of its own replica. Their mean is that of the mean model.
+        """
+        tensors = {}
+        for index, item in enumerate(self.extra_state):
+            if isinstance(item, nn.Module):
+                for name, value in item.state_dict().items():
+                    if isinstance(value, Tensor):
+                        tensors[f"extra state {index}: {name}"] = local_tensor(value)
+        return tensors
 
     def close(self) -> None:
         """Stop giving out steps. Called once, even after an error."""

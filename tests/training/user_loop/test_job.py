@@ -32,7 +32,7 @@ def test_ddp_equals_the_unmodified_script(name, workers):
 @pytest.mark.parametrize("script", [epoch_loop, gan])
 def test_workers_with_two_optimizers_end_with_one_model(script, strategy):
     first, second = run(lambda ctx: script(partial(gt.attach, strategy)))
-    assert torch.equal(first["model"], second["model"])
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
 
 
 @pytest.mark.extended
@@ -131,6 +131,20 @@ def test_peeking_uses_no_step_and_a_break_starts_a_new_epoch():
     first, second = run(main)
     assert first[:2] == ([0, 2, 0, 2], 0.5) and second[:2] == ([1, 3, 1, 3], 0.5)
     assert first[2] != second[2]  # although the script has seeded both alike
+
+
+def test_local_data_counts_by_its_size():
+    def main(ctx):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        with gt.attach("ddp", model, optimizer) as job:
+            for values in job.shard(DataLoader(torch.ones(10) if ctx.rank else torch.zeros(70), 10), local=True):
+                optimizer.zero_grad()
+                (model.bias - values).square().mean().backward()
+                optimizer.step()
+        return model.bias.item(), job.step
+
+    assert run(main)[0] == pytest.approx((0.125, 8))
 
 
 def test_an_optimizer_that_is_not_attached_is_an_error():
