@@ -1,15 +1,18 @@
 """Under `auto`, the shares of a fixed cluster follow the workers' speeds."""
 
+import time
+
 import pytest
 import torch
+import torch.distributed as dist
 
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
+from tests.training import shared_job
 from tests.tuning.auto.jobs import make_task
 
-pytestmark = pytest.mark.extended
 
-
+@pytest.mark.extended
 def test_shares_follow_a_slowdown_and_keep_the_weights():
     slowdown = {"at": "1 us", "node": "machine-1", "action": "slows to 0.2 for 1 h"}
     cluster = cpu_cluster(1, "1000 Gbit/s", "0 us", events=[slowdown])
@@ -22,3 +25,18 @@ def test_shares_follow_a_slowdown_and_keep_the_weights():
 
     assert last_step_seconds(adaptive) < 0.6 * last_step_seconds(fixed)
     torch.testing.assert_close(adaptive.model.state_dict(), fixed.model.state_dict())
+
+
+@pytest.mark.slow
+def test_real_workers_move_samples_away_from_one_that_slows_down(tmp_path):
+    def slowing_loss(model, indices):
+        if torch.is_grad_enabled() and dist.is_initialized():
+            time.sleep(len(indices) * (0.05 if dist.get_rank() == 1 else 0.001))
+            (tmp_path / f"share-{dist.get_rank()}").write_text(str(len(indices)))
+        return shared_job.token_loss(model, indices)
+
+    task = shared_job.make_task(slowing_loss)
+    result = gt.train(task, strategy="auto:exact=true", workers=2, batch=shared_job.BATCH, steps=14, device="cpu")
+    assert int((tmp_path / "share-1").read_text()) < shared_job.BATCH // 2
+    model, _ = shared_job.plain_loop(shared_job.global_batches(14))
+    shared_job.assert_same_parameters(result.model.state_dict(), model)

@@ -16,6 +16,7 @@ from tests.training.shared_job import (
     BATCH,
     DATA,
     SIZE,
+    Model,
     Node,
     Stream,
     assert_same_parameters,
@@ -227,3 +228,25 @@ def test_resumed_job_continues_its_order_and_a_new_node_takes_its_batch(tmp_path
     for outcome in outcomes:
         assert_same_parameters(outcome.weights, model)
         assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)
+
+
+class TrackingModel(Model):
+    """Keeps a running statistic, as batch norm does: the number of passes that this replica has run."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("passes", torch.zeros(()))
+
+    def forward(self, indices):
+        self.passes += self.training
+        return super().forward(indices)
+
+
+@pytest.mark.slow
+def test_outdated_buffers_of_a_standby_node_reach_no_model(tmp_path):
+    nodes = [Node(seconds, options={"out": tmp_path / str(seconds)}) for seconds in (0.0, 0.5)]
+    task_options = {"model": TrackingModel, "eval_data": DATA}
+    options = {"steps": 8, "evaluate_every": 4, "keep_best": "loss"}
+    for outcome in run_job(tmp_path, nodes, task_options=task_options, min_nodes=2, **options):
+        assert outcome.weights["passes"].item() == pytest.approx(8)
+        assert outcome.best_weights["passes"].item() == pytest.approx(outcome.quality.best_step)

@@ -44,6 +44,7 @@ class TaskBackward(Stateful):
         after_microbatch: Called by `accumulate` after each backward pass, with the factor that scaled its loss.
         in_last_microbatch: False while gradients only accumulate, and so must not be sent.
         microbatch_sizes: If set, they replace `num_microbatches`.
+        clock, waiting_seconds: If a clock is set, the time that the last step waited for the group's item count.
     """
 
     saved = ("scaler",)
@@ -66,6 +67,8 @@ class TaskBackward(Stateful):
         self.after_microbatch: Callable[[float | Tensor], None] = lambda weight: None
         self.in_last_microbatch = True
         self.microbatch_sizes: Sequence[int] | None = None
+        self.clock: Callable[[], float] = lambda: 0.0
+        self.waiting_seconds = 0.0
         self._num_microbatches = num_microbatches
         self._items: float | Tensor = 0.0
         self._samples = 0
@@ -101,7 +104,9 @@ class TaskBackward(Stateful):
             self._items_per_sample = one_if_zero(self._items / self._samples)
         if not last:
             return
+        begin = self.clock()
         self._items_per_sample = one_if_zero(self._items_per_sample_of_group())
+        self.waiting_seconds = self.clock() - begin
         self._own_items = (self._items, self._samples)
         self._items = 0.0
         self._samples = 0

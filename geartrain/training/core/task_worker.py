@@ -79,6 +79,7 @@ class TaskWorker(HookedWorker):
         self._nonfinite_flag_param = find_nonfinite_flag_param(model)
         self._optimizer = optimizer or OptimizerStep(task, model)
         self._backward = TaskBackward(task, model, scaler=self._optimizer.scaler, num_microbatches=num_microbatches)
+        self._backward.clock = self._time
         self._batch: Batch | None = None  # the current step's batch
         self._batch_weight = 1.0
 
@@ -152,7 +153,13 @@ class TaskWorker(HookedWorker):
         except _StepAbandoned:
             return None
         unused = [parameter for parameter in self._parameters if parameter.grad is None]
-        return BackwardResult(replica_loss=loss.mean, worker_loss=loss.mean, items=loss.items, unused_parameters=unused)
+        return BackwardResult(
+            replica_loss=loss.mean,
+            worker_loss=loss.mean,
+            items=loss.items,
+            unused_parameters=unused,
+            waiting_seconds=self._backward.waiting_seconds,
+        )
 
     def discard_step(self) -> None:
         self._backward.clear_overflows()

@@ -33,12 +33,14 @@ class BackwardResult:
         worker_loss: The loss to report for this worker. It differs if several workers make up one replica.
         items: Number of items, such as tokens, that `worker_loss` averages. None if the task does not count them.
         unused_parameters: Trainable parameters that received no gradient in this replica.
+        waiting_seconds: The part of a timed step in which the passes waited for other replicas.
     """
 
     replica_loss: Tensor
     worker_loss: Tensor | float
     items: float | Tensor | None
     unused_parameters: Sequence[nn.Parameter]
+    waiting_seconds: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,7 +116,7 @@ class HookedWorker(Worker):
         if backward is None:
             return StepResult(None, batch.num_samples)
         if self.on_gradients is not None:
-            seconds = load_seconds + self._time() - compute_begin
+            seconds = load_seconds + self._time() - compute_begin - backward.waiting_seconds
             self.on_gradients(ComputedGradients(samples=batch.num_samples, seconds=seconds, backward=backward))
         hooks.observe(backward.replica_loss)
 
