@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import socket
 import time
 import traceback
 from dataclasses import dataclass, field
@@ -46,6 +47,22 @@ class ScriptNode:
     @property
     def rows(self):
         return [row for batch in self.batches for row in batch]
+
+
+def with_two_workers_on_second_node(script):
+    """Return a script for three processes, of which the last two form one launch."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+
+    def run(node):
+        if node.index > 0:
+            rank = str(node.index - 1)
+            os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+            os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+        return script(node)
+
+    return run
 
 
 def _run_node(script, node, invite, folder):

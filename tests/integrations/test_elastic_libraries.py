@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from tests.job_server import start_server
-from tests.script_nodes import run_nodes
+from tests.script_nodes import run_nodes, with_two_workers_on_second_node
 
 HAS_LIBRARIES = all(importlib.util.find_spec(name) for name in ("accelerate", "lightning", "transformers"))
 pytestmark = [
@@ -84,3 +84,12 @@ def test_a_node_saves_after_sigterm_and_resumes(name, job_server, tmp_path):
     assert node.error.endswith("SystemExit: 75\n")
     [node] = run_nodes(lambda node: call(name, node, resume=True), job_server, tmp_path, count=1, join_step=None)
     torch.testing.assert_close(node.result, single_process(name, job_server, tmp_path))
+
+
+@pytest.mark.slow
+def test_a_trainer_with_two_workers_joins(job_server, tmp_path):
+    expected = single_process("hf_trainer", job_server, tmp_path, kind="tokens")
+    script = with_two_workers_on_second_node(lambda node: call("hf_trainer", node, kind="tokens"))
+    for node in run_nodes(script, job_server, tmp_path, count=3):
+        assert node.rows
+        torch.testing.assert_close(node.result, expected)

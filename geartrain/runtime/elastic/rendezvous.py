@@ -68,7 +68,7 @@ class JobRendezvous:
 
     def poll_batch(self, own: BatchProposal) -> BatchProposal | None:
         """Return the batch sizes of the job, or else those of the first node that has proposed any."""
-        self.poll_job()
+        self._look_for_job()
         if self.job is not None:
             spec = self.job.spec
             return own.replace(batch=spec.batch or own.batch, loader_batch=spec.loader_batch or own.loader_batch)

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 import geartrain as gt
 from geartrain.training.user_loop import elastic_driver
 from tests.job_server import start_server
-from tests.script_nodes import run_nodes
+from tests.script_nodes import run_nodes, with_two_workers_on_second_node
 from tests.training.user_scripts import ROWS, SCRIPTS, Unattached, epoch_loop, gan, scaled_loop
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -25,12 +25,13 @@ def assert_all_equal(nodes, expected):
         torch.testing.assert_close(node.result, expected)
 
 
-@pytest.mark.parametrize("name", ["accumulation", "stream", "gan"])
+@pytest.mark.parametrize("name", ["accumulation", pytest.param("stream", marks=pytest.mark.slow), "gan"])
 def test_nodes_end_with_the_model_of_a_single_process(name, job_server, tmp_path):
     nodes = run_nodes(lambda node: SCRIPTS[name](attach_ddp, node.on_batch), job_server, tmp_path)
     assert_all_equal(nodes, SCRIPTS[name](Unattached))
 
 
+@pytest.mark.slow
 def test_prefetching_follows_the_shares(job_server, tmp_path):
     nodes = run_nodes(lambda node: epoch_loop(attach_ddp, node.on_batch, loader_workers=1), job_server, tmp_path)
     assert_all_equal(nodes, epoch_loop(Unattached))
@@ -144,3 +145,24 @@ def test_the_job_continues_after_its_first_node_gets_sigterm(job_server, tmp_pat
     first, second = run_nodes(script, job_server, tmp_path, may_fail=True)
     assert "SystemExit: 75" in first.error
     assert second.result["lr"] == epoch_loop(Unattached)["lr"]
+
+
+@pytest.mark.slow
+def test_a_node_with_two_workers(job_server, tmp_path):
+    script = with_two_workers_on_second_node(lambda node: epoch_loop(attach_ddp, node.on_batch, accumulate=2))
+    assert_all_equal(run_nodes(script, job_server, tmp_path, count=3), epoch_loop(Unattached, accumulate=2))
+
+
+@pytest.mark.slow
+def test_a_node_that_replays_a_large_state_gets_a_share(job_server, tmp_path):
+    def script(node):
+        def attach(model, optimizers, **options):
+            large = torch.nn.Linear(400, 400)
+            return gt.attach("diloco:period=3", [model, large], optimizers, **options)
+
+        node.seconds_per_sample = 0.03
+        return epoch_loop(attach, node.on_batch)
+
+    first, second = run_nodes(script, job_server, tmp_path, join_step=1)
+    assert max(map(len, second.batches)) > 1
+    torch.testing.assert_close(first.result, second.result, rtol=0, atol=0)
