@@ -118,7 +118,7 @@ class Channel:
         self.nodes = list(nodes)
         self.error: str | None = None
         self._transfers = transfers
-        self._id = wire_id(name)
+        self._wire_id = wire_id(name)
         self._members = [wire_id(address) for address in addresses]
         self._num_sent = Counter[tuple[bytes, int]]()
         self._num_expected = Counter[tuple[bytes, int]]()
@@ -140,7 +140,7 @@ class Channel:
             self._num_sent[receiver, tag] += 1
             self._outgoing[future] = receiver
             future.add_done_callback(self._outgoing.pop)
-            header = ChunkHeader(FrameKind.DATA, 0, transfers.id, self._id, tag=tag, number=number, size=len(data))
+            header = ChunkHeader(FrameKind.DATA, 0, transfers.id, self._wire_id, tag=tag, number=number, size=len(data))
             transfers._sender_to(receiver).send(OutgoingMessage(header, data, future), transfers._clock())
         return future
 
@@ -158,7 +158,7 @@ class Channel:
             key = (sender, tag, self._num_expected[sender, tag])
             self._num_expected[sender, tag] += 1
             self._incoming[key] = message
-            for header, payload in self._transfers._take_early_chunks(self._id, key):
+            for header, payload in self._transfers._take_early_chunks(self._wire_id, key):
                 self._add_chunk(header, payload)
         return message.future
 
@@ -232,10 +232,10 @@ class Transfers:
         with self._lock:
             if self._is_closed:
                 channel.abort("this node has disconnected")
-            elif channel._id in self._closed_channels or channel._id in self._channels:
-                channel.abort(self._closed_channels.get(channel._id) or f"the channel {name} has been used before")
+            elif channel._wire_id in self._closed_channels or channel._wire_id in self._channels:
+                channel.abort(self._closed_channels.get(channel._wire_id) or f"the channel {name} has been used before")
             else:
-                self._channels[channel._id] = channel
+                self._channels[channel._wire_id] = channel
                 self._channels_opened += 1
         return channel
 
@@ -296,7 +296,7 @@ class Transfers:
             if now - self._last_waiting_time >= _WAITING_SECONDS:
                 self._last_waiting_time = now
                 for channel in self._channels.values():
-                    frame = ChunkHeader(FrameKind.WAITING, CONTROL_LANE, self.id, channel._id).pack()
+                    frame = ChunkHeader(FrameKind.WAITING, CONTROL_LANE, self.id, channel._wire_id).pack()
                     for peer in {key[0] for key in channel._incoming}:
                         self._publish(peer, CONTROL_LANE, frame)
                 self._release_unused(now)
@@ -353,14 +353,14 @@ class Transfers:
 
     def _retire(self, channel: Channel) -> None:
         """Fail the transfers of a channel that was aborted or closed, and forget it once it has none left."""
-        if self._channels.get(channel._id) is not channel:
+        if self._channels.get(channel._wire_id) is not channel:
             return
-        if channel._id not in self._closed_channels:
+        if channel._wire_id not in self._closed_channels:
             failure = channel.error if channel._close_time is None else None
-            self._mark_closed(channel._id, failure)
+            self._mark_closed(channel._wire_id, failure)
             for peer in channel._members:
                 if failure is not None and peer != self.id:
-                    self._announce_abort(peer, channel._id, failure)
+                    self._announce_abort(peer, channel._wire_id, failure)
         while channel._incoming:
             _, message = channel._incoming.popitem()
             message.future.set_exception(RuntimeError(channel.error))
@@ -371,7 +371,7 @@ class Transfers:
                     continue
             future.set_exception(RuntimeError(channel.error))
         if not channel._outgoing:
-            del self._channels[channel._id]
+            del self._channels[channel._wire_id]
 
     def _mark_closed(self, channel_id: bytes, failure: str | None) -> None:
         self._closed_channels[channel_id] = failure

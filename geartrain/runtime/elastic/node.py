@@ -204,9 +204,6 @@ class JobNode(ElasticNode):
 
     # --- before training ----------------------------------------------------------------------------------------------
 
-    def find_job(self) -> JobSpec | None:
-        return self._decide(partial(self._poll_rendezvous, self._create_rendezvous(), measures=False)).job
-
     def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:
         rendezvous = self._create_rendezvous()
         own = BatchProposal(time=time.time(), batch=batch, loader_batch=loader_batch)
@@ -223,7 +220,7 @@ class JobNode(ElasticNode):
         rendezvous = self._create_rendezvous()
         try:
             while True:
-                decision = self._decide(partial(self._poll_rendezvous, rendezvous, measures=True))
+                decision = self._decide(partial(self._poll_rendezvous, rendezvous))
                 if decision.job is not None:
                     return decision.job.strategy
                 plan = decision.plan
@@ -254,13 +251,12 @@ class JobNode(ElasticNode):
             previous_job=self._previous_job,
         )
 
-    def _poll_rendezvous(self, rendezvous: JobRendezvous, *, measures: bool) -> _NodeDecision:
-        if not rendezvous.poll_job(measures=measures):
+    def _poll_rendezvous(self, rendezvous: JobRendezvous) -> _NodeDecision:
+        self._peers.announce(is_choosing=True)
+        if not rendezvous.poll_job():
             return _NodeDecision(action="wait")
         if rendezvous.job is not None:
             return _NodeDecision(action="found", job=rendezvous.job.spec)
-        if not measures:
-            return _NodeDecision(action="found")
         plan = rendezvous.poll_plan()
         return _NodeDecision(action="wait" if plan is None else "measure", plan=plan)
 

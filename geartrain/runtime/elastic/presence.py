@@ -53,7 +53,6 @@ class Presence(Message):
         is_blocked: Whether it waits for an exchange or a commit.
         round_id, purpose: Its open round, and what it exchanges in it.
         download, closed_uploads: Its request for the state, and the last requests that it no longer serves.
-        is_searching: Whether it looks for the job, and would define it if there were none.
         is_choosing, measuring: Whether it needs a strategy for a job that does not exist yet, and how it finds one.
         proposal: The batch sizes with which it would create the job.
         has_left: Whether it is about to disconnect.
@@ -72,7 +71,6 @@ class Presence(Message):
     purpose: str = ""
     download: DownloadRequest | None = None
     closed_uploads: tuple[Identifier, ...] = ()
-    is_searching: bool = False
     is_choosing: bool = False
     measuring: MeasuringPlan | None = None
     proposal: BatchProposal | None = None

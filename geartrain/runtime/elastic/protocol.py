@@ -376,7 +376,7 @@ class Participant:
         if record is None or record.is_finished or record.joining or not self._has_state(record):
             return
         if record.members and record.member(self._id) is None:
-            node = self.peers.own.node
+            node = self.peers.own.node.replace(name=_unused_name(self.peers.own.node.name, record))
             self._write(record.replace(members=(*record.members, node)).with_event("joined", node, time.time()))
 
     def _with_this_member(self, record: JobRecord) -> JobRecord:

@@ -35,20 +35,8 @@ class JobRendezvous:
         self._used_plans: set[str] = set()
         self.job: JobRecord | None = None
 
-    def poll_job(self, *, measures: bool) -> bool:
-        """Return whether it is known if a job exists. Raises `JobLostError` after the timeout.
-
-        Args:
-            measures: Whether the nodes that find no job choose its strategy together. Otherwise only the one with the
-                lowest ID finds none, and the others wait until it has created the job.
-        """
-        self._peers.announce(is_choosing=measures, is_searching=not measures)
-        is_known = self._look_for_job()
-        if is_known:
-            self._peers.announce(is_searching=False)
-        return is_known
-
-    def _look_for_job(self) -> bool:
+    def poll_job(self) -> bool:
+        """Return whether it is known if a job exists. Raises `JobLostError` after the timeout."""
         entry = self._transport.read()
         record = None if entry is None else parse_record(entry.value)
         if record is not None and record.job_id != self._previous_job:
@@ -59,16 +47,12 @@ class JobRendezvous:
             raise JobLostError(f"it has waited {self._timeout:g} s for {what}")
         if entry is None or not self._peers.has_discovered_all():
             return False
-        own = self._peers.own
-        for peer in self._peers.alive().values():
-            waits_for_this_node = peer.is_searching and (own.is_choosing or own.node.id < peer.node.id)
-            if not peer.is_choosing and not waits_for_this_node:  # it is about to create or restore the record
-                return False
-        return True
+        # Any other node is about to create or restore the record.
+        return all(peer.is_choosing for peer in self._peers.alive().values())
 
     def poll_batch(self, own: BatchProposal) -> BatchProposal | None:
         """Return the batch sizes of the job, or else those of the first node that has proposed any."""
-        self._look_for_job()
+        self.poll_job()
         if self.job is not None:
             spec = self.job.spec
             return own.replace(batch=spec.batch or own.batch, loader_batch=spec.loader_batch or own.loader_batch)

@@ -184,10 +184,6 @@ class ElasticNode(ABC):
     waiting_seconds = 0.0
 
     @abstractmethod
-    def find_job(self) -> JobSpec | None:
-        """Return what the job on the server trains, or None if there is none and this node is to create it."""
-
-    @abstractmethod
     def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:
         """Return these two fields of the job's `JobSpec`. If there is no job yet, the first node to ask sets them."""
 

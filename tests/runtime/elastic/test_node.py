@@ -1,5 +1,6 @@
 """`JobNode` between threads, with a loop and a strategy that only add up the indices of their samples."""
 
+import gc
 import threading
 import time
 from concurrent.futures import Future
@@ -109,6 +110,13 @@ class SummingNode:
     def totals(self):
         self._future.result(PATIENCE)
         return [model.total.item() for model in self.models]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def collect_process_groups():
+    """A child that a later test forks would hang when it collected them, since it lacks their threads."""
+    yield
+    gc.collect()
 
 
 @pytest.fixture
@@ -231,11 +239,6 @@ def test_nodes_that_start_together_measure_together_and_later_ones_do_not(server
     assert nodes[0].find_strategy_or_measure(measure) == "sum"
 
 
-def test_a_node_waits_for_the_job_that_another_is_about_to_define(server):
+def test_nodes_take_the_batch_that_was_proposed_first(server):
     with closing(server.create_context().elastic) as first, closing(server.create_context().elastic) as second:
-        assert first.find_job() is None
-        found = in_thread(second.find_job)
-        wait_until(first._peers.alive)
-        first.begin(ElasticLoop(nn.Linear(1, 1), [], JobSpec(strategy="sum", batch=BATCH)))
-        first.begin_step()
-        assert found.result(PATIENCE).batch == BATCH
+        assert first.agree_on_batch(8, 4) == second.agree_on_batch(6, 6) == (8, 4)
