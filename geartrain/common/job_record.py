@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeInt, PositiveFloat, PositiveInt
@@ -103,6 +104,14 @@ class State(Message):
         return ends
 
 
+class ReplicaSummary(Message):
+    """Random projections of the weights that should be equal on all nodes; see `training.projection.Projection`."""
+
+    projections: Annotated[tuple[float, ...], Field(min_length=1)]
+    norm: float
+    epsilon: float
+
+
 class Report(Message):
     """What a node tells the others when it acknowledges a round.
 
@@ -113,10 +122,11 @@ class Report(Message):
         job_samples: The samples in the global batches of those steps, or 0 if it does not know them.
         speed: See `Member`. None keeps the previous value.
         max_share: The most samples of a global batch that it can take, if there is a limit.
-        is_finite: Whether its own contribution was finite.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
-        projections: Random projections of the state that should be equal on all nodes.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
+        update_norm: The norm of its own contribution, or None if it had none.
+        is_result_finite: Whether the result of the exchange was finite.
+        replica: Its weights before the round is applied. None if there is nothing to compare.
         value: Its argument of `ElasticNode.all_gather`.
     """
 
@@ -128,11 +138,17 @@ class Report(Message):
     job_samples: NonNegativeInt = 0
     speed: PositiveFloat | None = None
     max_share: NonNegativeInt | None = None
-    is_finite: bool = True
     has_overflow: bool = False
-    projections: tuple[float, ...] = ()
     data_checksum: tuple[int, int] | None = None
+    update_norm: float | None = None
+    is_result_finite: bool = True
+    replica: ReplicaSummary | None = None
     value: JsonValue = None
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether its own contribution was finite."""
+        return self.update_norm is None or math.isfinite(self.update_norm)
 
 
 class Member(Message):

@@ -24,6 +24,7 @@ from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import check_batch_size
 from geartrain.training.elastic_task import ElasticConfig
+from geartrain.training.recipe import describe_task
 from geartrain.training.results.run_result import RunCommand, RunSetup
 from geartrain.training.task.definition import Task, data_sources, has_clients, plateau_mode
 from geartrain.training.task.meta_model import build_meta_model
@@ -79,7 +80,7 @@ def prepare(
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    elastic = _elastic_config(options)
+    elastic = _elastic_config(task, options)
     resolution = backend.resolve(task, startup.checkpoint, elastic)
     strategy = resolution.strategy
     if checkpoints is not None and resolution.saves_speeds:
@@ -142,12 +143,14 @@ def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
     return int(read_state(start.state_folder(0))["batches"].get("clients", 0))
 
 
-def _elastic_config(options: RunOptions) -> ElasticConfig | None:
+def _elastic_config(task: Task, options: RunOptions) -> ElasticConfig | None:
     """Return how to join the elastic job, if there is one."""
     if options.join is None:
         return None
+    # It builds the whole model, for which a machine may have no room in each of its processes.
+    recipe = current_launch().on_rank_zero(lambda: describe_task(task, seed=options.seed, steps=options.steps))
     return ElasticConfig(
-        invite=str(options.join), timeout=parse_timeout(options.timeout), micro_batch=options.micro_batch
+        invite=str(options.join), timeout=parse_timeout(options.timeout), micro_batch=options.micro_batch, recipe=recipe
     )
 
 

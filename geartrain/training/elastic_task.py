@@ -12,6 +12,7 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.options import Option
+from geartrain.common.recipe import Recipe
 from geartrain.training.core.elastic import Assignment, ElasticLoop, ElasticNode, unsupported_strategy_error
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.parameter_guard import ParameterGuard
@@ -29,11 +30,18 @@ _AVERAGE_PREFIX = "moving average of "
 
 @dataclass(frozen=True, kw_only=True)
 class ElasticConfig:
-    """The arguments of `Context.join_job`, and the most samples in a forward pass of one of this node's workers."""
+    """How a task joins an elastic job.
+
+    Attributes:
+        invite, timeout: The arguments of `Context.join_job`.
+        micro_batch: The most samples in a forward pass of one of this node's workers.
+        recipe: The result of `describe_task`.
+    """
 
     invite: str = field(repr=False)
     timeout: float
     micro_batch: int | None = None
+    recipe: Recipe = field(default_factory=dict, repr=False)
 
 
 def check_can_join(strategy: Strategy, task: Task, num_workers: int) -> None:

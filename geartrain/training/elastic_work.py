@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.job_record import JobRecord, JobSpec
 from geartrain.common.options import Option
+from geartrain.common.recipe import Recipe
 from geartrain.training.callbacks import StepMetrics
 from geartrain.training.checkpoint.manager import CheckpointManager
 from geartrain.training.core.context import Context
@@ -37,7 +38,9 @@ def describe_job(trainer: Trainer, ctx: Context, worker: HookedWorker, splitter:
     if num_samples is not None and not task.local_data:
         steps_per_epoch = num_samples // trainer.batch
 
-    recipe = {"seed": str(ctx.seed)}
+    recipe: Recipe = {"seed": str(ctx.seed)}
+    if trainer.elastic is not None:
+        recipe |= trainer.elastic.recipe
     if task.local_data:
         recipe["local_data"] = "a stream" if num_samples is None else "a dataset"
     if trainer.targets is not None:  # the nodes evaluate together

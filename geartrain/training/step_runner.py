@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -109,6 +110,10 @@ class StepRunner:
         if result.values:
             result = replace(result, values=checked_metrics(result.values))
         loss = result.deferred_loss or result.loss
+        if self._ctx.elastic is not None and loss is not None and not math.isfinite(float(loss)):
+            # The job rejects this contribution and goes on, so the step counts as one without samples.
+            result = replace(result, loss=None, deferred_loss=None, samples=0, items=None)
+            loss = None
         values: dict[str, Any] = {"loss": loss, "samples": result.samples}
         if result.items is not None:
             values["items"] = result.items

@@ -171,6 +171,8 @@ class Reducer:
         if self._round_counts is not None:
             self._round_counts[index] += 1
             self._states[index].shared_rng = self._ctx.shared_rng(f"codec {index} round {self._round_counts[index]}")
+        if members.norms is not None and weight != 0:
+            members.norms.add_contribution(flat)
         if members.group.size() == 1:
             if weight == 0:
                 flat.zero_()
@@ -266,6 +268,8 @@ class Reducer:
             assert bucket.finish is not None, "an exchange has at most two phases"
             with self._computing(bucket, "decompress"):
                 bucket.finish()
+            if bucket.members.norms is not None:
+                bucket.members.norms.add_result(bucket.reduction.flat)
 
     def _launch_later_phases(self, started: Sequence[_StartedBucket]) -> None:
         """Launch every bucket's last transfer before waiting for any, so that they overlap with decoding."""

@@ -59,6 +59,7 @@ class Contribution:
         scale: Returns a positive factor for the tensors, given the members and the weight. It may communicate.
         flag: A tensor with one element, which is 0 or 1.
         message: A tensor to sum over the members as it is.
+        is_faulty: Whether a step behind these values was not finite, so that an elastic job must reject them.
     """
 
     channel: FlatChannel
@@ -68,6 +69,7 @@ class Contribution:
     scale: Callable[[Members, float], float] | None = None
     flag: Tensor | None = None
     message: Tensor | None = None
+    is_faulty: bool = False
 
 
 @dataclass
@@ -77,10 +79,12 @@ class RoundResult:
     Attributes:
         is_flagged: Whether any member's flag was set.
         messages: This worker's part of the sum of the messages, and that sum.
+        is_void: See `Members`.
     """
 
     is_flagged: bool = False
     messages: tuple[Tensor, Tensor] | None = None
+    is_void: bool = False
 
 
 @dataclass
@@ -136,6 +140,9 @@ class RoundRunner:
         attempt = _RoundAttempt(contribution)
         self._attempt = attempt
         weight = 0.0 if members.rejoined else contribution.weight
+        attempt.result.is_void = members.is_void
+        if members.norms is not None and contribution.is_faulty and not members.rejoined:
+            members.norms.reject_contribution()
 
         with self._catch_lost_member():
             if contribution.scale is not None:
@@ -159,6 +166,8 @@ class RoundRunner:
         if message is not None:
             own = torch.zeros_like(message) if members.rejoined else message.detach().clone()
             total = own.clone()
+            if members.norms is not None and own.is_floating_point():
+                members.norms.add_contribution(own)
             attempt.result.messages = (own, total)
             attempt.works.append(dist.all_reduce(total, group=members.group, async_op=True))
 

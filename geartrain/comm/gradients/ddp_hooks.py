@@ -23,6 +23,7 @@ from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.elastic import RepeatStep, adapt_option
+from geartrain.training.core.finite import BufferGuard
 from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.hyperparameters import sgd_momentum
 from geartrain.training.core.membership import Members
@@ -85,6 +86,8 @@ class DDPHooks(GradientSyncHooks):
             self.needs_own_weight = self._members_can_change or parts.aggregator is not None
             self.consumes_gradients = bool(self.exchange.gradient_history())
 
+        self._replica = trainable_parameters(loop.model)
+        self._buffer_guard = None if ctx.elastic is None else BufferGuard(loop.model)
         self._started: list[Tensor] = []
         self._velocities_before_step: list[Tensor] = []
         self._applied_weight = 1.0
@@ -209,6 +212,8 @@ class DDPHooks(GradientSyncHooks):
             self._begin_sync()
         self._buckets.flush()
         self._sync_started = False
+        if self._buffer_guard is not None:
+            self._buffer_guard.check()
         if self._members_can_change:
             try:
                 self._complete_among_remaining_members()
@@ -277,6 +282,9 @@ class DDPHooks(GradientSyncHooks):
                 succeeded = False
             if self._membership.finish_round(succeeded):
                 self._reducer.commit_round()
+                if has_rejoined and self._ctx.elastic is not None and self._momentum is not None:
+                    for velocity in self._momentum.velocities:  # It contains the rejected gradient.
+                        velocity.zero_()
                 return
             self._reducer.undo_round()
             members = None
@@ -338,6 +346,9 @@ class DDPHooks(GradientSyncHooks):
         super().load_state_dict(state)
         if self._delay is not None:
             self._delay.load_state_dict(state)
+
+    def replica_tensors(self) -> list[Tensor]:
+        return list(self._replica)
 
     def shared_state_dict(self) -> dict[str, Any]:
         """See `SharedState`."""

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from geartrain.common.devices import float64_device
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.training.core.buckets import BucketLayout
+from geartrain.training.core.finite import UpdateNorms
 from geartrain.training.core.membership import Members
 
 _NO_GRADIENT = -1
@@ -128,6 +129,17 @@ class SparseRows:
             if mean is not None and any(header.are_dense[index] for header in headers):
                 mean = mean.to_dense()
             self._means[table] = mean
+            if members.norms is not None:
+                self._add_norms(members.norms, rows, mean)
+        if members.norms is not None and math.isnan(headers[members.group.rank()].signal):
+            members.norms.reject_contribution()
+
+    @staticmethod
+    def _add_norms(norms: UpdateNorms, rows: Tensor | None, mean: Tensor | None) -> None:
+        if rows is not None:
+            norms.add_contribution(rows)
+        if mean is not None:
+            norms.add_result(mean)
 
     def _gather_headers(
         self, weight: float, own_rows: Sequence[Tensor | None], group: dist.ProcessGroup

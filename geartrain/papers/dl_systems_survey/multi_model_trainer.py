@@ -211,6 +211,8 @@ class SingleRankContext:
         step_time = median(self._step_times) if self._step_times else None
         return TrainedModel(result, step_time)
 
+    bind = Context.bind  # the strategy must see this context's single rank, not the parent's ranks
+
     def group(self, ranks: Sequence[int], *, gloo: bool = False) -> Any:
         return self._parent.workers  # creating a group would need all ranks
 

@@ -16,7 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, TypeVar
 
@@ -45,6 +45,7 @@ from geartrain.runtime.elastic.protocol import (
 )
 from geartrain.runtime.elastic.rendezvous import JobRendezvous
 from geartrain.runtime.elastic.replay import UpdateLog, copy_state, is_worth_replaying, replay_updates
+from geartrain.runtime.elastic.replica_summary import summarize_replica
 from geartrain.runtime.elastic.state_transfer import check_state
 from geartrain.runtime.elastic.transport import JobTransport
 from geartrain.runtime.elastic.workers import NodeWorkers, WorkerHeartbeats, merge_reports
@@ -52,6 +53,7 @@ from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.context import Context
 from geartrain.training.core.elastic import Assignment, ElasticLoop, ElasticNode, RepeatStep, optimizer_options
+from geartrain.training.core.finite import UpdateNorms
 from geartrain.training.core.hooks import StepHooks
 from geartrain.training.core.membership import Members, Membership, SharedState
 
@@ -97,6 +99,7 @@ class _NodeMembership(Membership):
     Attributes:
         purpose, weight: Those of the open round. They are kept while it is repeated.
         exchange: That of the open round, or None if it has only this node's workers.
+        norms, is_void: See `Members`.
     """
 
     node: JobNode
@@ -105,6 +108,8 @@ class _NodeMembership(Membership):
     purpose: str | None = None
     weight: float = 0.0
     exchange: WatchedExchange | None = None
+    norms: UpdateNorms = field(default_factory=UpdateNorms)
+    is_void: bool = False
 
     def start_round(self) -> Members:
         return self.node.start_round(self)
@@ -496,7 +501,9 @@ class JobNode(ElasticNode):
     def start_round(self, membership: _NodeMembership) -> Members:
         """See `Membership.start_round`."""
         self._complete_open_round()
+        membership.norms = UpdateNorms()
         if membership.purpose is None:
+            membership.is_void = False
             prefix = FINISH if self._is_finishing else "update"
             membership.purpose = f"{prefix} {self._memberships.index(membership)} in step {self._loop.step}"
             membership.weight = 0.0 if self._assignment is None else self._loop.round_weight(self._assignment)
@@ -513,12 +520,13 @@ class JobNode(ElasticNode):
         if record is None:
             self._is_exact = False
             self._peers.update(is_exact=False)
-            return membership.local
+            is_void = membership.is_void
+            return replace(membership.local, rejoined=is_void, is_void=is_void, norms=membership.norms)
 
         membership.exchange, members = self._open_round_exchange(record, membership.purpose)
         member = record.member(self.id)
         assert member is not None, "only members open rounds"
-        return replace(members, rejoined=member.is_muted, node_share=membership.weight)
+        return replace(members, rejoined=member.is_muted, node_share=membership.weight, norms=membership.norms)
 
     def finish_round(self, membership: _NodeMembership, succeeded: bool) -> bool:
         """See `Membership.finish_round`."""
@@ -530,10 +538,14 @@ class JobNode(ElasticNode):
         if exchange is None:
             if not succeeded:
                 raise RunError(f"an exchange among this node's own workers has failed in step {self._loop.step + 1}")
+            if not membership.is_void and not all(self._workers.share(membership.norms.are_finite())):
+                membership.is_void = True
+                self._loop.skip_update()
+                return False
         elif is_abandoned:
             self._close_exchange(exchange)
             return False
-        elif self._finish_exchange(exchange, self._report() if succeeded else None):
+        elif self._finish_exchange(exchange, self._report(membership, exchange) if succeeded else None):
             assert self.record is not None, "the round was committed"
             self.rounds_by_num_nodes[len(exchange.node_ids)] += 1
             self._loop.on_commit(self.record)
@@ -542,9 +554,17 @@ class JobNode(ElasticNode):
         membership.purpose = None
         return True
 
-    def _report(self) -> Report:
+    def _report(self, membership: _NodeMembership, exchange: WatchedExchange) -> Report:
         """Return this worker's part of the acknowledgement of a strategy's round."""
-        return self._loop.report()
+        hooks = membership.shared_state
+        replica = None
+        if len(exchange.node_ids) > 1 and isinstance(hooks, StepHooks):
+            replica = summarize_replica(hooks.replica_tensors(), exchange.name, hooks.steps_per_round)
+        return self._loop.report().replace(
+            update_norm=membership.norms.contribution_norm(),
+            is_result_finite=membership.norms.is_result_finite(),
+            replica=replica,
+        )
 
     def all_gather(self, value: Any) -> list[Any] | None:
         self._complete_open_round()

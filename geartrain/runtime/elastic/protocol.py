@@ -31,6 +31,7 @@ from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import Identifier, JobRecord, JobSpec, Member, Message, Report, State
 from geartrain.runtime.elastic import rules
 from geartrain.runtime.elastic.presence import SILENCE_SECONDS, Peers, Presence, worker_address
+from geartrain.runtime.elastic.review import repair_drift
 from geartrain.runtime.elastic.transport import JobTransport
 
 SHORT_WAIT_SECONDS = 15.0
@@ -335,7 +336,8 @@ class Participant:
         if not is_accepted:
             self._write(_after_removal(reviewed) if len(reviewed.members) < len(record.members) else reviewed)
             return
-        committed = rules.account_round(reviewed, reports, step, now).replace(
+        reviewed = repair_drift(rules.account_round(reviewed, reports, step, now), reports, now)
+        committed = reviewed.replace(
             state=record.state.child(record.round_id, starts_branch=record.starts_branch),
             starts_branch=len(reviewed.members) < len(record.members),
             reports=reports,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import threading
 import time
 from collections import defaultdict
@@ -13,7 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from geartrain.common.job_record import Report
+from geartrain.common.job_record import ReplicaSummary, Report
 from geartrain.common.torch_compat import ForwardingGroup
 from geartrain.training.core.context import Context
 
@@ -44,9 +45,7 @@ class NodeWorkers:
 
 def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
     """Return a node's report from those of its workers. A field that describes the whole node is the first worker's."""
-    projections: list[float] = []
-    for shard in sorted(set(shards)):
-        projections += reports[shards.index(shard)].projections
+    norms = [report.update_norm for report in reports if report.update_norm is not None]
     return reports[0].replace(
         samples=sum(report.samples for report in reports),
         compute_seconds=max(report.compute_seconds for report in reports),
@@ -55,9 +54,26 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
         losses=_merge_losses(reports),
         speed=min((report.speed for report in reports if report.speed is not None), default=None),
         has_overflow=any(report.has_overflow for report in reports),
-        is_finite=all(report.is_finite for report in reports),
-        projections=tuple(projections),
+        update_norm=math.hypot(*norms) if norms else None,
+        is_result_finite=all(report.is_result_finite for report in reports),
+        replica=_merge_replicas(reports, shards),
     )
+
+
+def _merge_replicas(reports: Sequence[Report], shards: Sequence[int]) -> ReplicaSummary | None:
+    """Sum over the shards, and average over the workers that hold the same one, so that a fault on any shows."""
+    terms = []
+    norm = 0.0
+    epsilon = 0.0
+    for report, shard in zip(reports, shards, strict=True):
+        if report.replica is None:
+            return None
+        num_copies = shards.count(shard)
+        terms.append([value / num_copies for value in report.replica.projections])
+        norm = math.hypot(norm, report.replica.norm / math.sqrt(num_copies))
+        epsilon = max(epsilon, report.replica.epsilon)
+    projections = tuple(sum(values) for values in zip(*terms, strict=True))
+    return ReplicaSummary(projections=projections, norm=norm, epsilon=epsilon)
 
 
 def _merge_losses(reports: Sequence[Report]) -> tuple[tuple[int, float, float], ...]:

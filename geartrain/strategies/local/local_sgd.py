@@ -29,6 +29,7 @@ from geartrain.strategies.local.fragment import (
     inner_state_dict,
     load_inner_state_dict,
 )
+from geartrain.strategies.local.replica_guard import ReplicaGuard
 from geartrain.strategies.local.unequal_steps import change_scale
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
@@ -440,6 +441,7 @@ class LocalSGDHooks(StepHooks):
         self._depends_on_theta = not (self._merges_fully and strategy.takes_the_mean and is_exact)
         self._is_user_loop = not isinstance(loop, TaskLoop)
         self._new_optimizer_state = copy.deepcopy(inner_state_dict(loop.optimizer))  # Adagrad starts with some
+        self._guard = None if ctx.elastic is None else ReplicaGuard(loop, self._parameters, self._restart_replica)
         self._membership = ctx.membership(self)
         self._rounds = RoundRunner(ctx, self._membership, self._contribution, equal_weights=strategy.weights == "equal")
 
@@ -465,7 +467,13 @@ class LocalSGDHooks(StepHooks):
 
     # --- the schedule -------------------------------------------------------------------------------------------------
 
+    def observe(self, loss: Tensor) -> None:
+        if self._guard is not None:
+            self._guard.loss = loss.detach()
+
     def after_backward(self) -> None:
+        if self._guard is not None:
+            self._guard.after_backward()
         if self._strategy.weights == "samples":
             self._step_weight = self._loop.batch_weight()
         if self._step < self._strategy.warmup:
@@ -484,6 +492,8 @@ class LocalSGDHooks(StepHooks):
         if self._step <= self._strategy.warmup:
             return
         self._channels.pop("gradients", None)  # releases its copy of the gradients
+        if self._guard is not None:
+            self._guard.after_step()
         with nullcontext() if self.pace is None else self.pace.paused():
             self._merge_if_due()
             phase = self._phase_that_starts()
@@ -587,19 +597,19 @@ class LocalSGDHooks(StepHooks):
         phase = self._round.phase
         channel = self._channels[kind]
         tensors = channel.tensors[phase]
+        is_faulty = self._guard is not None and self._guard.take_failure()
+        contribution = partial(Contribution, channel=channel, phase=phase, is_faulty=is_faulty)
         if kind == "gradients":
-            return Contribution(channel=channel, phase=phase, pack=tensors.pack_gradients, weight=self._step_weight)
+            return contribution(pack=tensors.pack_gradients, weight=self._step_weight)
 
         progress = self._progress[phase]
         progress.sent_after = self._step
         weight = progress.take_weight()
         if kind == "weights":
-            return Contribution(channel=channel, phase=phase, pack=tensors.pack_parameters, weight=weight)
+            return contribution(pack=tensors.pack_parameters, weight=weight)
 
         create_generator = partial(self._ctx.shared_rng, f"{self._strategy.name} {self._step}")
-        return Contribution(
-            channel=channel,
-            phase=phase,
+        return contribution(
             pack=partial(self._fragments[phase].pack_changes, create_generator),
             weight=weight,
             scale=partial(change_scale, self._ctx, steps=progress.sent_steps) if self._normalizes_steps else None,
@@ -613,7 +623,10 @@ class LocalSGDHooks(StepHooks):
         if current is None or not self._rounds.is_open:
             return
         result = self._rounds.wait()
-        if result.is_flagged:  # a member has loaded weights
+        if result.is_void:
+            self._round = None
+            self._restart_replica()
+        elif result.is_flagged:  # a member has loaded weights
             self._send(replace(current, kind="weights"))
             self._receive()
         elif current.kind == "changes":
@@ -640,6 +653,22 @@ class LocalSGDHooks(StepHooks):
             self._fragments[current.phase].merge(self._strategy.local_weight)
             if self._strategy.reset_optimizer:
                 load_inner_state_dict(self._loop.optimizer, self._new_optimizer_state)
+
+    def _restart_replica(self) -> None:
+        """Discard this worker's steps since the last round, and what its optimizer has accumulated."""
+        load_inner_state_dict(self._loop.optimizer, self._new_optimizer_state)
+        if self._step >= self._strategy.warmup:
+            for fragment in self._fragments.values():
+                fragment.theta.unpack_parameters()
+
+    def replica_tensors(self) -> list[Tensor]:
+        if self._step < self._strategy.warmup:
+            return list(self._parameters)
+        return [shared for _, shared in self.shared_parameters()]
+
+    @property
+    def steps_per_round(self) -> int:
+        return max(1, self._strategy.period // len(self._fragments))
 
     # --- weights that a user's loop has loaded ------------------------------------------------------------------------
 

@@ -91,6 +91,10 @@ class ElasticLoop:
         """Called when a strategy's round has been committed with this node's `report`, before it is applied."""
         return
 
+    def skip_update(self) -> None:
+        """Called when a round has nothing to apply; see `Members.is_void`. It never is if the job `repeats_steps`."""
+        return
+
     def tensors(self) -> dict[str, Tensor]:
         """Return this worker's part of the final model: its parameters and its persistent buffers."""
         state = self.model.state_dict()

@@ -131,6 +131,15 @@ class StepHooks(Stateful):
         """Whether all workers of an elastic job have the same parameters after the current step."""
         return self.sums_gradients
 
+    def replica_tensors(self) -> list[Tensor]:
+        """Return the weights that are equal on all members while a round is open. Elastic nodes compare them."""
+        return []
+
+    @property
+    def steps_per_round(self) -> int:
+        """The usual number of steps between two rounds, which pay for that comparison."""
+        return 1
+
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
         """Return the ranks whose gradients make up one update, or None if each worker applies its own.
 

@@ -18,6 +18,8 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 
 import torch.distributed as dist
 
+from geartrain.training.core.finite import UpdateNorms
+
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Members:
@@ -32,6 +34,9 @@ class Members:
         node_share: In an elastic job, a worker knows its weight only relative to the others of its node. This is the
             factor that makes it relative to all members.
         mixes_devices: Whether the members may have different types of device. The group then takes CPU tensors too.
+        norms: In an elastic job, collects what this worker sends and receives. If that is not finite, the round fails,
+            and is repeated with `rejoined` on the node at fault.
+        is_void: Whether no member has a finite contribution, so that the result must not be applied.
     """
 
     group: dist.ProcessGroup
@@ -39,6 +44,8 @@ class Members:
     rejoined: bool = False
     node_share: float = 1.0
     mixes_devices: bool = False
+    norms: UpdateNorms | None = None
+    is_void: bool = False
 
 
 class SharedState(Protocol):

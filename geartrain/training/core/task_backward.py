@@ -42,6 +42,7 @@ class TaskBackward(Stateful):
     Attributes:
         on_rescale: Called with the factor when the gradients of earlier micro-batches are corrected.
         after_microbatch: Called by `accumulate` after each backward pass, with the factor that scaled its loss.
+        min_loss_scale: At this scale and below, a non-finite gradient is no overflow, and reaches the strategy.
         in_last_microbatch: False while gradients only accumulate, and so must not be sent.
         microbatch_sizes: If set, they replace `num_microbatches`.
         clock, waiting_seconds: If a clock is set, the time that the last step waited for the group's item count.
@@ -65,6 +66,7 @@ class TaskBackward(Stateful):
         self.scaler = scaler or LossScaler.for_task(task)
         self.on_rescale: Callable[[float | Tensor], None] = lambda factor: None
         self.after_microbatch: Callable[[float | Tensor], None] = lambda weight: None
+        self.min_loss_scale = 0.0
         self.in_last_microbatch = True
         self.microbatch_sizes: Sequence[int] | None = None
         self.clock: Callable[[], float] = lambda: 0.0
@@ -183,6 +185,8 @@ class TaskBackward(Stateful):
             rows = gradient.coalesce()
             values = self._unscale_gradient(rows.values())
             return torch.sparse_coo_tensor(rows.indices(), values, rows.shape, check_invariants=False)
+        if self.scaler.scale <= self.min_loss_scale:
+            return gradient / self.scaler.scale
         is_finite = gradient.isfinite().all()
         self._finite_flags.append(is_finite)
         # An infinity would stay in a strategy's state, such as its residuals, even though the step is skipped.

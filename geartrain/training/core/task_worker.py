@@ -22,6 +22,7 @@ from geartrain.common.compute_accounting import is_repeatable_hook, repeatable_h
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.buckets import bucket_layouts, find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.context import Context
+from geartrain.training.core.finite import MIN_LOSS_SCALE
 from geartrain.training.core.hooks import GradientSyncHooks, StepHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_weights, start_from_first_worker
 from geartrain.training.core.optimizer_step import OptimizerStep, reason_update_needs_all_gradients
@@ -80,6 +81,8 @@ class TaskWorker(HookedWorker):
         self._optimizer = optimizer or OptimizerStep(task, model)
         self._backward = TaskBackward(task, model, scaler=self._optimizer.scaler, num_microbatches=num_microbatches)
         self._backward.clock = self._time
+        if ctx.elastic is not None:
+            self._backward.min_loss_scale = MIN_LOSS_SCALE
         self._batch: Batch | None = None  # the current step's batch
         self._batch_weight = 1.0
 

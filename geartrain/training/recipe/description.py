@@ -29,9 +29,7 @@ _NUM_WORKER_SAMPLES = 8
 def describe_task(task: Task, *, seed: int, steps: int | None) -> Recipe:
     """Return what must be equal on all nodes of an elastic job. This may build the whole model on the CPU."""
     recipe = describe_training(task, seed=seed, steps=steps, builds_large_model=True)
-    if getattr(task, "local_data", False):
-        recipe["local_data"] = "True"
-    else:
+    if not task.local_data:
         recipe |= describe_task_data(task, seed)
     return recipe
 

@@ -326,6 +326,8 @@ class ParallelWorker(HookedWorker):
             parameter.grad = None
         # This also undoes the float16 loss scale, and detects an overflow.
         self._optimizer.normalize_gradients(self._gradient_divisor(totals))
+        if self._ctx.elastic is not None and self._optimizer.scaler and self._optimizer.scaler.overflowed:
+            self._optimizer.zero_grad()  # the step is only skipped, whereas the job would reject infinite gradients
         if self._normalizes_per_replica:
             self._replica_batch_weight = totals.sample_fraction
             self._replica_items_per_sample = totals.item_weight / (totals.sample_fraction or 1.0)
