@@ -24,7 +24,7 @@ from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import check_batch_size
 from geartrain.training.elastic_task import ElasticConfig
-from geartrain.training.recipe import describe_task
+from geartrain.training.recipe.description import describe_task
 from geartrain.training.results.run_result import RunCommand, RunSetup
 from geartrain.training.task.definition import Task, data_sources, has_clients, plateau_mode
 from geartrain.training.task.meta_model import build_meta_model

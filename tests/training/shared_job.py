@@ -1,5 +1,6 @@
 """Runs `gt.train` as the forked nodes of an elastic job, and the same job as a plain PyTorch loop."""
 
+import gc
 import importlib
 import multiprocessing
 import os
@@ -168,6 +169,7 @@ def _read_record(invite_path):
 
 
 def _run_node(script, loss, task_options, options, path):
+    gc.freeze()  # collecting what earlier tests have left, such as a process group, would hang after a fork
     torch.set_num_threads(1)
     node = script.nodes[script.index]
 

@@ -1,5 +1,6 @@
 """`gt.train` on forked nodes and a real server, when a node has another recipe or non-finite updates."""
 
+import gc
 import math
 import multiprocessing
 import pickle
@@ -66,6 +67,7 @@ def start_node(tmp_path):
         path.unlink(missing_ok=True)
 
         def train():
+            gc.freeze()  # collecting what earlier tests have left, such as a process group, would hang after a fork
             torch.set_num_threads(1)
             task = make_task(script.loss, **task_options or {})
             common = {"batch": BATCH, "steps": STEPS, "timeout": "2 min", "device": "cpu", "out": tmp_path / name}

@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 import geartrain as gt
 from geartrain.common.job_record import JobSpec
 from geartrain.runtime.elastic.rules import spec_differences
-from geartrain.training.recipe import describe_loop, describe_task
+from geartrain.training.recipe.description import describe_loop, describe_task, find_changes, undo_changes
 
 INPUTS = torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :4].argmax(1)
@@ -169,3 +169,15 @@ def test_a_loop_is_described_without_changing_it_and_wherever_it_is_in_its_sched
 
     assert differing_names(recipe(1900, position=5), recipe(1900, position=0)) == []
     assert differing_names(recipe(1950, position=0), recipe(1900, position=0)) != []
+
+
+def test_what_training_itself_has_changed_does_not_count_after_a_resume():
+    model = make_model()
+    optimizer = AdamW(model.parameters())
+    original = describe_loop(model, [optimizer], [])
+    optimizer.param_groups[0]["lr"] = 0.0  # a schedule by hand
+    model[0].weight.mul_(2)  # a mean teacher
+    changes = find_changes(original, model, [optimizer])
+    model[0].bias.mul_(2)  # another base
+    resumed = undo_changes(describe_loop(model, [optimizer], []), changes)
+    assert differing_names(resumed, original) == ["checksum of the frozen 0.bias"]

@@ -2,7 +2,3 @@
 
 It consists of values, never of source code, and leaves out devices, precisions, paths and micro-batch sizes.
 """
-
-from geartrain.training.recipe.description import describe_loop, describe_task
-
-__all__ = ["describe_loop", "describe_task"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -138,6 +138,27 @@ def describe_loop(
             recipe |= describe_length("the dataset", source)
             recipe |= describe_samples("the dataset", source, _NUM_SAMPLES)
     return recipe
+
+
+def find_changes(recipe: Recipe, model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[str, str | None]:
+    """Return the entries of a loop's `recipe` that its training has changed, such as a learning rate set by hand.
+
+    A checkpoint keeps them, so that they do not get the resumed loop refused. The values are the original texts, or
+    None for an entry to leave out.
+    """
+    current = describe_loop(model, optimizers, [])
+    changes = {}
+    for name in recipe | current:
+        original = recipe.get(name)
+        may_change = name in current or name.startswith(("model", "optimizer"))
+        if may_change and original != current.get(name):
+            changes[name] = original if isinstance(original, str) else None
+    return changes
+
+
+def undo_changes(recipe: Recipe, changes: Mapping[str, str | None]) -> Recipe:
+    """Return the recipe of a resumed loop as it was before the changes that `find_changes` has found."""
+    return {name: value for name, value in {**recipe, **changes}.items() if value is not None}
 
 
 def _numbered(name: str, index: int) -> str:

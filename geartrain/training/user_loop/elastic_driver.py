@@ -61,6 +61,7 @@ class ElasticStepDriver(StepDriver):
             raise unsupported_strategy_error(strategy)
         self._loop: _UserLoop | None = None  # once the node has begun
         self._length: int | None = None
+        self._recipe_changes: dict[str, str | None] = {}
         self._has_joined = False
         self._has_reported_shortfall = False
         self._standby_steps = _FIRST_STANDBY_STEPS
@@ -125,7 +126,7 @@ class ElasticStepDriver(StepDriver):
         spec = JobSpec(
             name=type(self._model).__name__,
             strategy=str(strategy),
-            recipe=recipe,
+            recipe=undo_changes(recipe, self._recipe_changes),
             batch=self.plan.batch,
             steps=self._length,
             steps_per_epoch=self.plan.steps_per_epoch,
@@ -329,12 +330,16 @@ class ElasticStepDriver(StepDriver):
     def state_dict(self) -> dict[str, Any]:
         self._restore_schedules(keep_holding=True)
         node_state = {} if self._loop is None else self.node.state_dict()
-        return {**super().state_dict(), "node": node_state}
+        changes = self._recipe_changes
+        if self._loop is not None:
+            changes = find_changes(self._loop.spec.recipe, self._model, self.dispatcher.optimizers)
+        return {**super().state_dict(), "recipe_changes": changes, "node": node_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if self._loop is not None:
             raise StrategyError("one node cannot move an elastic job to a checkpoint; load it before the first step")
         super().load_state_dict(state)
+        self._recipe_changes = state.get("recipe_changes", {})
         self.node.load_state_dict(state.get("node", {}))
 
     # --- the end ---
@@ -401,6 +406,11 @@ class _UserLoop(ElasticLoop):
 
     def on_commit(self, record: JobRecord) -> None:
         self._driver.on_commit(record)
+
+    def skip_update(self) -> None:
+        dispatcher = self._driver.dispatcher
+        if dispatcher.is_syncing:
+            dispatcher.has_overflow = True
 
     def state_dict(self) -> dict[str, Any]:
         return {**super().state_dict(), "loop": self._driver.shared_state_dict()}

@@ -34,6 +34,7 @@ from geartrain.training.core.backward import match_parameter_strides, optimizer_
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
+from geartrain.training.core.finite import MIN_LOSS_SCALE
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.strategy_metrics import checked_metrics
 from geartrain.training.user_loop.choice import ChoosesStrategy
@@ -469,7 +470,9 @@ class HookDispatcher:
     def _sync_unscaled_gradients(self) -> None:
         assert self._scaler is not None, "the gradients are scaled"
         scale = self._scaler.get_scale()
-        if not unscale_gradients(self._parameters, scale):
+        if scale <= MIN_LOSS_SCALE:
+            multiply_gradients(self._parameters, 1 / scale)
+        elif not unscale_gradients(self._parameters, scale):
             self.has_overflow = True
         self.step_hooks.after_backward()
         multiply_gradients(self._parameters, scale)
