@@ -827,7 +827,7 @@ class JobNode(ElasticNode):
             tensors = {}
             report = None
             with suppress(RuntimeError):
-                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members.group, source)
+                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members, source)
                 report = Report()
             if self._finish_exchange(exchange, report, ends_job=True):
                 self._loop.load_tensors(tensors)

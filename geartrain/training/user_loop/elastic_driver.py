@@ -26,7 +26,7 @@ from geartrain.training.core.elastic import (
     unsupported_strategy_error,
 )
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.recipe.description import describe_loop
+from geartrain.training.recipe.description import describe_loop, find_changes, undo_changes
 from geartrain.training.user_loop.batch_source import order_checksum
 from geartrain.training.user_loop.choice import ChoosesStrategy
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher

@@ -49,6 +49,7 @@ class Loop:
     model: nn.Module
     optimizer: torch.optim.Optimizer
     step: int = 0
+    is_senior: bool = False
     state: object = None
     has_failed: bool = False
 
@@ -65,6 +66,7 @@ def run_job(strategy, fault, num_nodes=2, steps=STEPS, initial_scale=None):
             with gt.attach(strategy, model, loop.optimizer, ctx, scaler=scaler) as job:
                 for loop.step in job.steps(steps):
                     ctx.elastic._protocol._min_nodes = 1  # they start together, but one may go on alone
+                    loop.is_senior = ctx.elastic.record.members[0].id == ctx.elastic.id
                     batch = BATCHES[index, loop.step] * (fault(loop) or 1)
                     loop.optimizer.zero_grad()
                     scaler.scale(loss_of(model, batch)).backward()
@@ -185,3 +187,12 @@ def test_corrupt_weights_evict_the_node_before_its_update_counts():
     loops, events = run_job("ddp", corrupt_weights(2), num_nodes=3)
     assert events == ["evicted"]
     assert_same_weights(loops[1:], plain_loop([[0, 1, 2]] * 4 + [[1, 2]] * 6))
+
+
+def test_the_final_model_is_the_majoritys_and_no_average():
+    def fault(loop):
+        if loop.step == STEPS - 1 and loop.is_senior:
+            loop.optimizer.param_groups[0]["lr"] = 1.0
+
+    loops, _ = run_job("ddp", fault, num_nodes=3)
+    assert_same_weights(loops, plain_loop([[0, 1, 2]] * STEPS))
