@@ -118,12 +118,14 @@ def test_an_old_run_with_another_schedule_is_refused_and_keeps_its_files(start_n
     healthy = start_healthy_node(start_node, job_server, tmp_path, "old", {"lr_scheduler": decay_at(STEPS)})
     error = start_node("old", job_server, Script(), old_options, resume=True)()
 
-    assert error.startswith("ConfigurationError") and "lr_scheduler" in error
+    assert error.startswith("NodeRefusedError") and "lr_scheduler" in error
     assert_same_parameters(healthy()[0], plain_loop(global_batches(STEPS), mean_loss)[0])
     assert read_files() == files
 
 
-@pytest.mark.parametrize("strategy", ["ddp", "diloco:period=2,delay=1,codec=int8"])
+@pytest.mark.parametrize(
+    "strategy", ["ddp", pytest.param("diloco:period=2,delay=1,codec=int8", marks=pytest.mark.slow)]
+)
 def test_the_job_goes_on_without_a_node_whose_loss_is_nan(strategy, start_node, job_server, tmp_path):
     options = {"task_options": {"ema_decay": 0.5}, "strategy": strategy, "checkpoint_every": 5}
     healthy = start_healthy_node(start_node, job_server, tmp_path, "faulty", **options)

@@ -74,6 +74,8 @@ def run_job(strategy, fault, num_nodes=2, steps=STEPS, initial_scale=None):
                     scaler.update()
                 loop.state = [job.state_dict(), model.state_dict(), loop.optimizer.state_dict()]
         except RunError:
+            if ctx.elastic.failure is None:
+                raise
             loop.has_failed = True
         return loop
 
@@ -105,7 +107,7 @@ def test_only_the_bad_contributions_are_dropped():
     assert_finite(loops)
 
 
-CODECS = ["fp16", "bf16", "int8", "int4", "top_k", "random_k", "low_rank", "qsgd", "terngrad", "sign"]
+CODECS = ["fp16", "bf16", "int8", "int4", "top_k", "random_k", "low_rank", "qsgd", "terngrad", "scaled_sign"]
 
 
 @pytest.mark.parametrize(
@@ -113,6 +115,7 @@ CODECS = ["fp16", "bf16", "int8", "int4", "top_k", "random_k", "low_rank", "qsgd
     [
         *(f"ddp:codec={codec}" for codec in CODECS),
         *(f"diloco:period=3,delay=1,codec={codec}" for codec in CODECS),
+        "sign_sgd",
         "ddp:aggregator=median",
         "local_sgd:period=3",
         "local_sgd:period=3,warmup=5",
