@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import random
 import shutil
 import signal
@@ -230,6 +231,7 @@ def _run_job(folder: Path, faults: Sequence[Fault]) -> list[Outcome]:
 
 
 def _run_setup(logs: Path, setup: int, all_faults: Sequence[Fault]) -> None:
+    os.setsid()  # as each node does
     faults = [fault for fault in all_faults if fault.setup == setup]
     outcomes: list[Outcome] = []
     while len(outcomes) < len(faults):

@@ -176,6 +176,7 @@ class ElasticJob:
     def _run_worker(
         self, name: str, rank: int, num_workers: int, program: Callable[..., None] = train, **options: Any
     ) -> None:
+        os.setsid()  # Linux divides a busy CPU among sessions, and one share is too little for all nodes
         self.wan.enter(name)
         append_output_to(self.folder / f"{name}.log")
         logging.basicConfig(format="%(asctime)s %(message)s", force=True)
