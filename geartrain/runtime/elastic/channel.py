@@ -25,12 +25,12 @@ from geartrain.runtime.elastic.chunks import (
     BLOCK_BYTES,
     CONTROL_LANE,
     FRAME_OVERHEAD_BYTES,
-    MAX_BYTES_IN_FLIGHT,
     ChunkHeader,
     ChunkSender,
     FrameKind,
     OutgoingMessage,
     parse_frame,
+    spread_interval,
 )
 
 logger = logging.getLogger(__name__)
@@ -291,9 +291,9 @@ class Transfers:
                     self._retire(channel)
             active = [sender for sender in self._senders.values() if not sender.is_idle]
             for sender in active:
-                sender.max_window = MAX_BYTES_IN_FLIGHT // len(active)
-                sender.tick(now)
-            if now - self._last_waiting_time >= _WAITING_SECONDS:
+                sender.tick(now, len(active))
+            num_peers = max((channel.size - 1 for channel in self._channels.values()), default=0)
+            if now - self._last_waiting_time >= spread_interval(_WAITING_SECONDS, num_peers):
                 self._last_waiting_time = now
                 for channel in self._channels.values():
                     frame = ChunkHeader(FrameKind.WAITING, CONTROL_LANE, self.id, channel._wire_id).pack()

@@ -38,6 +38,7 @@ _INITIAL_WINDOW_BYTES = 2**18
 _CHUNKS_PER_WINDOW = 32
 _QUEUE_SECONDS = 0.4  # the window shrinks if chunks wait longer than this in queues
 _PROBE_SECONDS = 0.5
+_PEERS_PER_INTERVAL = 3
 _STALL_SECONDS = 10.0
 
 _HEADER = struct.Struct("!BB16s16sQqQQQ")
@@ -100,6 +101,15 @@ def parse_frame(frame: bytes) -> tuple[ChunkHeader, memoryview]:
     return header, payload
 
 
+def spread_interval(seconds: float, num_peers: int) -> float:
+    """Return the interval for a periodic frame to each peer, such that a worker's total rate is bounded.
+
+    At a fixed interval, such frames grow with the square of the job's size. They would delay the replies of a busy
+    server, which causes even more of them.
+    """
+    return seconds * max(1.0, num_peers / _PEERS_PER_INTERVAL)
+
+
 @dataclass(eq=False)
 class OutgoingMessage:
     """A message that is being sent. Completing its future from outside withdraws it.
@@ -156,13 +166,12 @@ class ChunkSender:
         next_serial: Returns increasing numbers.
 
     Attributes:
-        max_window: This peer's part of `MAX_BYTES_IN_FLIGHT`.
         last_send: The time at which the last message was queued.
         last_progress: The time at which a chunk was last accepted.
     """
 
     def __init__(self, sender: bytes, publish: Callable[[int, bytes], None], next_serial: Callable[[], int]) -> None:
-        self.max_window = MAX_BYTES_IN_FLIGHT
+        self._max_window = MAX_BYTES_IN_FLIGHT
         self.last_send = -math.inf
         self.last_progress = -math.inf
         self._sender = sender
@@ -210,8 +219,14 @@ class ChunkSender:
                 self._repeat(chunk)
         self._fill_window(now)
 
-    def tick(self, now: float) -> None:
-        """Probe the silent lanes, and offer the deferred messages again. Call it several times a second."""
+    def tick(self, now: float, num_peers: int) -> None:
+        """Probe the silent lanes, and offer the deferred messages again. Call it several times a second.
+
+        Args:
+            num_peers: The number of peers to which this worker is sending.
+        """
+        self._max_window = MAX_BYTES_IN_FLIGHT // num_peers
+        probe_seconds = spread_interval(_PROBE_SECONDS, num_peers)
         for index, lane in enumerate(self._lanes):
             if lane.chunks and now - lane.silent_since > _STALL_SECONDS:
                 # One side may be unable to open this connection, while its others work.
@@ -219,7 +234,7 @@ class ChunkSender:
                 self._window = _MIN_WINDOW_BYTES
                 while lane.chunks:
                     self._repeat(self._pop_chunk(lane))
-            if (lane.chunks or lane.is_stalled) and now - max(lane.silent_since, lane.probe_time) > _PROBE_SECONDS:
+            if (lane.chunks or lane.is_stalled) and now - max(lane.silent_since, lane.probe_time) > probe_seconds:
                 lane.probe_time = now
                 probe = ChunkHeader(FrameKind.PROBE, index, self._sender, serial=self._next_serial())
                 self._publish(index, probe.pack())
@@ -258,7 +273,7 @@ class ChunkSender:
             self._window -= chunk.cost // 2
         elif self._queues:  # otherwise the window is not the limit, and nothing shows that a larger one is safe
             self._window += chunk.cost
-        self._window = max(_MIN_WINDOW_BYTES, min(self._window, self.max_window))
+        self._window = max(_MIN_WINDOW_BYTES, min(self._window, self._max_window))
 
         message.acknowledged_bytes += len(chunk.span)
         if message.future.done():

@@ -1,5 +1,6 @@
 """Channels on a simulated network with a virtual clock."""
 
+import itertools
 import random
 from collections import defaultdict, deque
 from functools import partial
@@ -165,3 +166,26 @@ def test_an_oversized_message_fails_the_channel_without_being_allocated():
     network.run(1)
     with pytest.raises(RuntimeError, match="at most 100"):
         received.result(0)
+
+
+@pytest.mark.extended
+def test_probes_do_not_swamp_an_overloaded_server():
+    """The server forwards 1,500 frames a second, and each all-to-all of 32 workers needs 1,984."""
+    addresses = [str(rank) for rank in range(32)]
+    frames = deque()
+    now = 0.0
+    workers = {wire_id(name): Transfers(name, lambda *frame: frames.append(frame), lambda: now) for name in addresses}
+    channels = [worker.open("round", addresses) for worker in workers.values()]
+    for tag in range(4):
+        received = []
+        for channel, peer in itertools.permutations(channels, 2):
+            channel.send(peer.rank, tag, b"x")
+            received.append(channel.receive(peer.rank, tag, 1))
+        while not all(future.done() for future in received):
+            for _ in range(min(150, len(frames))):
+                receiver, _, frame = frames.popleft()
+                workers[receiver].handle(frame)
+            now += TICK_SECONDS
+            for worker in workers.values():
+                worker.tick()
+    assert now < 7
