@@ -25,7 +25,7 @@ OUTER_MOMENTUM = 0.9
 TOLERANCE = 1e-9
 WIDTH = 64
 LARGE_WIDTH = 256
-"""With this, the state of `diloco` is so large that a new node downloads it while the others train."""
+"""`diloco`'s state then exceeds `MIN_REPLAY_BYTES` once it has momentum: resumed nodes replay, blank ones do not."""
 
 _FEATURES = 32
 _generator = torch.Generator().manual_seed(0)

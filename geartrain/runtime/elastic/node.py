@@ -401,7 +401,8 @@ class JobNode(ElasticNode):
         if record is None:
             return _NodeDecision(action=action)
         if action == "train":
-            routes = self._catch_up.plan_uploads(record, is_paused=False) if self._is_replayable else ()
+            # Only the receiver decides whether to follow. Its state may have had another size when it began.
+            routes = self._catch_up.plan_uploads(record, is_paused=False)
             return _NodeDecision(action=action, uploads=routes)
         is_outsider = bool(record.members) and not record.member(self.id) and not record.joiner(self.id)
         can_follow = self._is_replayable and not record.is_finished and not self._transport.error
