@@ -66,6 +66,7 @@ def check_ddp_equals_one_process(folder, nodes):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(600)
 @settings(max_examples=2, deadline=None, phases=[Phase.explicit, Phase.generate])
 @example(nodes=[Node(0.001, fails_at=12, is_killed=True), Node(0.05), Node(0.003, 3, options={"micro_batch": 2})])
 @given(nodes=JOBS)
@@ -74,6 +75,7 @@ def test_ddp_equals_one_process(tmp_path_factory, nodes):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(2400)
 @settings(max_examples=12, deadline=None, phases=[Phase.generate])
 @given(nodes=JOBS)
 def test_ddp_equals_one_process_in_many_jobs(tmp_path_factory, nodes):
