@@ -64,7 +64,7 @@ def _log_standby(unit: int | None) -> None:
     else:
         logger.warning(
             "This node is on standby. The loss couples its samples, so nodes get whole micro-batches of %d; "
-            "to use more nodes, start the job with a larger --batch or a smaller --micro-batch",
+            "to use more nodes, start the job with a larger batch or a smaller micro_batch",
             unit,
         )
 
