@@ -171,7 +171,7 @@ def run_loop(script, strategy, device, invite):
         with gt.attach(strategy, model, optimizer, ctx, state=[running]) as job:
             for step in job.steps(STEPS, batch_size=BATCH):
                 optimizer.zero_grad()
-                value = loss(model, batches[step][job.share[0] : job.share[-1] + 1])
+                value = loss(model, torch.stack([batches[step][row] for row in job.share]))
                 value.backward()
                 optimizer.step()
                 running.total += value.detach().expand(2)

@@ -134,7 +134,7 @@ class RoundRunner:
 
     def _start_attempt(self, earlier: _RoundAttempt | None) -> None:
         members = self._membership.start_round()
-        if self._equal_weights:
+        if self._equal_weights and members.node_share > 0:
             members = replace(members, node_share=self._ctx.num_workers / members.group.size())
         contribution = self._contribute() if earlier is None else earlier.contribution
         attempt = _RoundAttempt(contribution)

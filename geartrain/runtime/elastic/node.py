@@ -177,6 +177,7 @@ class JobNode(ElasticNode):
         self.update_log: UpdateLog | None = None  # while other nodes follow this one
         self._sent_position: tuple[str, bool] | None = None  # see `_serve_state`
         self._can_stand_by = False
+        self._awaits_share = False  # since it has downloaded the state
         self._own_failures = 0
         self._final_tensors: dict[str, Tensor] = {}
         self._logged_members: list[str] = []
@@ -335,6 +336,8 @@ class JobNode(ElasticNode):
             self._assignment = _assignment_in(self.record, self.id, step)
         else:  # it has completed a delayed round early, and the others still use the earlier shares
             self._assignment = replace(self._assignment, step=step)
+        if self._assignment.fraction > 0:
+            self._awaits_share = False
         self._is_in_step = True
         return self._assignment
 
@@ -487,6 +490,7 @@ class JobNode(ElasticNode):
                 membership.shared_state.load_shared_state_dict(shared)
                 membership.purpose = None
         self._loop.load_state_dict(state["loop"])
+        self._awaits_share = True
         self._assignment = None
         self._peers.update(step=self._loop.step)
         if self._participant is not None:
@@ -507,7 +511,9 @@ class JobNode(ElasticNode):
             membership.is_void = False
             prefix = FINISH if self._is_finishing else "update"
             membership.purpose = f"{prefix} {self._memberships.index(membership)} in step {self._loop.step}"
-            membership.weight = 0.0 if self._assignment is None else self._loop.round_weight(self._assignment)
+            membership.weight = 0.0
+            if self._assignment is not None and not self._awaits_share:
+                membership.weight = self._loop.round_weight(self._assignment)
 
         share = None
         if self._is_in_step and self._assignment is not None and self._loop.spec.repeats_steps:
