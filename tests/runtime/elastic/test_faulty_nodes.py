@@ -20,6 +20,12 @@ STEPS = 10
 BATCHES = torch.randn(3, 40, 6, 8, generator=torch.Generator().manual_seed(0))  # by node and step
 
 
+@pytest.fixture(autouse=True)
+def ignore_collectives_of_other_threads(monkeypatch):
+    """`attach` counts the collectives of the whole process to find optimizers that communicate."""
+    monkeypatch.setattr("geartrain.training.user_loop.hook_dispatch.num_collectives_started", lambda: 0)
+
+
 def make_model():
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 8))
