@@ -177,8 +177,8 @@ def test_a_closed_group_is_freed(make_round):
     with ExitStack() as stack:
         members = Round(stack, [0, 1])
         members.run(dist.all_reduce, torch.ones(2, 3))
-    channel = weakref.ref(members.groups.pop().channel)
-    assert channel() is None
+    group = weakref.ref(members.groups.pop())  # its channel may still await an acknowledgement
+    assert group() is None
 
 
 def test_tensors_of_different_sizes_are_an_error(make_round):
