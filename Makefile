@@ -121,7 +121,7 @@ TORCH_INTERNALS = tests/{common/torch_compat,fake_cuda} \
   tests/strategies/model_parallel/{execution,layer_sharding} \
   tests/training/{analysis,checkpoint,task,user_loop}
 # The specialized strategies are left out: they need extras, of which `graphs` does not work on PyTorch 2.16.
-ONE_RUN_PER_STRATEGY = tests/conformance/test_conformance.py::test_three_ranks_agree_with_one_process
+ONE_RUN_PER_STRATEGY = tests/conformance/test_conformance.py::test_every_strategy_trains
 
 test-newest: .venv-newest/.all
 	$(NEWEST_PYTEST) -q --tier quick -n $(JOBS) --dist loadfile $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY)

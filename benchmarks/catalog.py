@@ -148,7 +148,7 @@ BENCHMARKS = (
         needs=f"{NAMESPACES}, and distilgpt2 in the cache of Hugging Face",
     ),
     Benchmark("speed-one-worker", "speed.one_worker:step_times", 1, "one worker against a plain loop", timed=True),
-    Benchmark("speed-startup", "speed.startup:cost", 1, "the preflight check", timed=True),
+    Benchmark("speed-preflight", "speed.preflight:cost", 1, "the preflight check", timed=True),
     Benchmark("speed-train", "speed.training:overhead", 4, "gt.train against torchrun scripts", timed=True),
     Benchmark(
         "switchml", "speed.switchml:all_reduce", 2, "an emulated switch against rings", timed=True, needs=NAMESPACES

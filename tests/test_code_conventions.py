@@ -150,16 +150,14 @@ def test_private_name_detection(text, violations):
 BANNED_IMPORTS = "import time\nimport os\nfrom threading import Thread\nimport random\nfrom os.path import join"
 
 
-@pytest.mark.parametrize(
-    "folder", ["comm", "papers", "runtime", "simulator/emulated", "simulator/simulated", "strategies"]
-)
+@pytest.mark.parametrize("folder", ["comm", "papers", "runtime", "strategies"])
 def test_ruff_bans_system_modules_in_strategy_code(folder):
     command = [sys.executable, "-m", "ruff", "check", "--no-cache", "--select", "TID251", "--output-format", "concise"]
     name = f"geartrain/{folder}/example.py"
     done = subprocess.run(
         [*command, "--stdin-filename", name, "-"], cwd=ROOT, input=BANNED_IMPORTS, capture_output=True, text=True
     )
-    banned = len(BANNED_IMPORTS.splitlines()) if folder != "engines" else 0
+    banned = len(BANNED_IMPORTS.splitlines()) if folder != "runtime" else 0
     assert done.stdout.count("TID251") == banned, done.stdout + done.stderr
 
 

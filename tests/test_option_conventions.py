@@ -152,7 +152,7 @@ def test_only_the_command_line_prints(trees):
 @pytest.mark.parametrize(
     ("source", "flags"),
     [
-        ('x = f"give --steps {n}, or --no-fake-cuda"', ["--steps", "--no-fake-cuda"]),
+        ('x = f"give --steps {n}, or --batch-split"', ["--steps", "--batch-split"]),
         ('x = f"see `geartrain compare --out {folder} --resume`, or --trust"', ["--trust"]),
         ('"""Implements --steps."""\nx = "torchrun --nnodes 2"', []),
     ],

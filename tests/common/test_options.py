@@ -19,7 +19,7 @@ from geartrain.runtime.launch.child_processes import ChildProcess
     [
         (Option("log_every"), "log_every", "--log-every"),
         (Option("overwrite", True), "overwrite=True", "--overwrite"),
-        (Option("fake_cuda", False), "fake_cuda=False", "--no-fake-cuda"),
+        (Option("keep_model", False), "keep_model=False", "--no-keep-model"),
         (Option("steps", 0), "steps=0", "--steps 0"),
         (Option("timeout", "5 min"), 'timeout="5 min"', "--timeout '5 min'"),
         (Option("workers", (2, 4)), "workers=[2, 4]", "--workers 2,4"),

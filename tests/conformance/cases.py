@@ -260,3 +260,17 @@ def equivalence_cases(*workers: int) -> list[tuple[Equivalence, int]]:
 
 
 SIMULATED = SimulatedEngine()
+
+
+FAMILY_STRATEGIES = ("ddp", "top_k", "diloco", "dpsgd", "parameter_server", "async_sgd", "fsdp", "pipeline")
+"""One strategy for each way of synchronizing. `make test` runs the costly checks on these, and CI on all."""
+
+
+def one_per_family(texts):
+    """Return the variant of each of the `FAMILY_STRATEGIES` that sets the most options, since those add state."""
+    by_name = {}
+    for text in sorted(texts, key=lambda text: text.count("=")):
+        name = text.partition(":")[0]
+        if name in FAMILY_STRATEGIES:
+            by_name[name] = text
+    return list(by_name.values())

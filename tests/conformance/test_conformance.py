@@ -29,6 +29,7 @@ from tests.conformance.cases import (
     check_applies,
     equivalence_cases,
     integer_task,
+    one_per_family,
     real_engine,
     strategy_variants,
     variant_worker_cases,
@@ -85,6 +86,18 @@ def test_suite_tables_name_known_strategies_and_checks():
     assert all(parse(text).name == name for name, texts in VARIANTS.items() for text in texts)
 
 
+@pytest.mark.parametrize("name", general_strategies())
+def test_every_strategy_trains(name):
+    strategy = parse(strategy_variants(name)[0])
+    workers = 1 if name == "single" else 3
+    task = CurveFitTask()
+    weights = train(SIMULATED, strategy, task, workers)[0]["weights"]
+    initial = plain_loop(task, steps=0, batch=8)
+    assert [weight.shape for weight in weights] == [weight.shape for weight in initial]
+    assert all(weight.isfinite().all() for weight in weights)
+    assert not equal(weights, initial)
+
+
 @pytest.mark.extended_unless(text=FIRST_VARIANTS.intersection(variants_for_check("one_rank")))
 @pytest.mark.parametrize("text", variants_for_check("one_rank"))
 @pytest.mark.parametrize("task", [CurveFitTask(), IntegerGradTask()], ids=lambda task: task.name)
@@ -121,7 +134,7 @@ def test_declared_equivalences_hold(limit, workers):
         assert_passed(checks(task, workers, steps=6, tolerance=tolerance).check_declared_equivalence(limit))
 
 
-@pytest.mark.extended_unless(workers=[3])
+@pytest.mark.extended_unless(workers=[3], text=one_per_family(variants_for_check("counted_bytes", 3)))
 @pytest.mark.parametrize(("text", "workers"), variant_worker_cases("counted_bytes", 1, 2, 3, 5))
 def test_traffic_matches_analytical_model(text, workers):
     assert_passed(checks(integer_task(parse(text)), workers).check_predicted_traffic(parse(text)))
@@ -221,6 +234,7 @@ def test_meta_tensors_take_the_same_time_and_bytes(text):
     assert [log.end for log in shapes.logs] == [log.end for log in numbers.logs]
 
 
+@pytest.mark.extended_unless(text=one_per_family(variants_for_check("not_finite", 3)))
 @pytest.mark.parametrize("text", variants_for_check("not_finite", 3))
 def test_nonfinite_loss_stops_all_workers_in_same_step(text):
     ends = {}

@@ -27,6 +27,7 @@ from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import (
     check_applies,
+    one_per_family,
     real_engine,
     strategy_variants,
     supports_worker_count,
@@ -91,18 +92,10 @@ def history(record):
     return kept, ranks, ops, record.link_bytes
 
 
-def one_variant_per_strategy(texts):
-    """Return the variant of each strategy that sets the most options, since those add state."""
-    by_name = {}
-    for text in sorted(texts, key=lambda text: text.count("=")):
-        by_name[parse(text).name] = text
-    return list(by_name.values())
-
-
 REPEATABLE_VARIANTS = [text for text in variants_for_check("resume") if check_applies(parse(text).name, "same_history")]
 
 
-@pytest.mark.extended_unless(text=one_variant_per_strategy(REPEATABLE_VARIANTS))
+@pytest.mark.extended_unless(text=one_per_family(REPEATABLE_VARIANTS))
 @pytest.mark.parametrize("text", REPEATABLE_VARIANTS)
 def test_resumed_run_matches_uninterrupted(text, tmp_path):
     """A method with a warm-up and a period must exchange before the checkpoint and after it, or lost state is moot."""

@@ -182,7 +182,7 @@ def _notes(request, candidate):
 
 def test_unreachable_efficiency_due_to_memory_raises():
     """One sample does not fit with an unsharded model, and sharding is less efficient."""
-    with pytest.raises(ConfigurationError, match="100% does not fit"):
+    with pytest.raises(ConfigurationError, match="fits in memory and reaches 100%"):
         plan(builders.plan_request(batch=4, cluster=builders.cluster(memory="300 MiB"), min_efficiency=0.9999))
 
 

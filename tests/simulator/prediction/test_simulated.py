@@ -4,6 +4,8 @@ import pytest
 
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.descriptions import describes
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors, simulate
@@ -13,6 +15,7 @@ from geartrain.strategies import general_strategies, parse
 from geartrain.training.core.strategy import Requirements
 from geartrain.training.trace.step_times import mean_step_statistics
 from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
+from tests.conformance.cases import one_per_family
 from tests.simulator.prediction import toy_setup
 from tests.simulator.prediction.scripted_strategy import scripted
 
@@ -68,6 +71,7 @@ def make_spec(name):
     return RunSpec(workload=WORKLOAD, cluster=CLUSTER, strategy=parse(name), ranks=ranks, batch=32 * ranks)
 
 
+@pytest.mark.extended_unless(name=one_per_family(META_STRATEGIES))
 @pytest.mark.parametrize("name", META_STRATEGIES)
 def test_analytical_step_time_matches_simulation(name):
     closed, simulated = predict(make_spec(name)), simulate(make_spec(name))
@@ -104,7 +108,13 @@ def test_a_worker_that_runs_ahead_pays_the_latency_once_per_delay(options, steps
 def scripted_spec(cost=None, machines=None, framework=None, **script):
     """Build a run of two workers that compute for 24 ms, with a cost formula that gives no times."""
     formula = Cost(sent=(Traffic(),) * 2, **(cost or {}))
-    strategy = scripted(cost=lambda self, *args: formula, **script)
+    strategy = scripted(**script)
+
+    @describes(type(strategy))
+    class ScriptedCostModel(CostModel):
+        def step_cost(self, *args):
+            return formula
+
     model = toy_setup.workload(layers=1, numel=1000)
     machines = machines or toy_setup.cluster(rate=1e6)
     return toy_setup.make_spec(strategy, 2, workload=model, cluster=machines, framework=framework)
