@@ -60,7 +60,7 @@ def plain(tracer, strategy, out):
     with gt.attach(strategy, model, optimizer, ctx, schedulers=[scheduler]) as job:
         for step in job.steps(STEPS, batch_size=BATCH):
             optimizer.zero_grad()
-            loss(model, load_batch(step, job.share.start, job.share.stop)).backward()
+            loss(model, [values[job.share] for values in load_batch(step)]).backward()
             optimizer.step()
             scheduler.step()
             time.sleep(STEP_SECONDS)

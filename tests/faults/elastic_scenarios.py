@@ -5,6 +5,7 @@ strategy is a `Method`, it also compares every step of every node with a plain l
 """
 
 import json
+import os
 import signal
 import sys
 import time
@@ -278,6 +279,7 @@ SCENARIOS = {
 
 
 def run_scenario(logs, name):
+    os.setsid()  # as each node does
     begin = time.monotonic()
     SCENARIOS[name](logs / name)
     print(f"{name}: passed in {time.monotonic() - begin:.0f} s")
