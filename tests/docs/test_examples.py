@@ -31,7 +31,7 @@ EXCEPTIONS = [
     ("README.md", "geartrain train --task packages-recommend", "reference/strategies/cached_gear.md runs it"),
     (
         "README.md",
-        ("RUST_LOG=warn torchft_lighthouse", "geartrain train --task my_task.py:task"),
+        ("geartrain serve", "geartrain train --task my_task.py:task"),
         "needs several nodes; tests/faults/test_elastic.py starts such jobs",
     ),
     ("start/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
