@@ -83,6 +83,7 @@ class ElasticWorkSource(WorkSource):
         self._node = loop.node
         self._splitter = splitter
         self._standby_steps = 0
+        self._has_logged_standby = False
         self._has_long_periods = trainer.strategy.steps_per_period >= _LONG_PERIOD
         self.job_history = loop.history
         worker.on_gradients = loop.reports.add
@@ -128,7 +129,8 @@ class ElasticWorkSource(WorkSource):
         self._loop.reports.begin_step(assignment.step, assignment.stop - assignment.start)
         self._loop.history.add_events(self._record)
         if not share.positions:
-            if self._standby_steps == 0 and self._splitter.shard == 0:
+            if has_been_assigned and not self._has_logged_standby and self._splitter.shard == 0:
+                self._has_logged_standby = True
                 _log_standby(unit)
             self._standby_steps += 1
             return Work(step=assignment.step, batches=None, is_member=True)
