@@ -22,6 +22,7 @@ from tests.conformance.cases import (
     CONVERGENCE_STEPS,
     EXEMPTIONS,
     NATIVE_COLLECTIVE_STRATEGIES,
+    NEEDS_LINEAR_PAIRS,
     REAL_VARIANTS,
     SIMULATED,
     SKIPPED_BY_EFFECT,
@@ -48,6 +49,7 @@ from tests.conformance.harness import (
     with_resolved_strategy,
 )
 from tests.conformance.tasks import CurveFitTask, DigitsWithLR, InfiniteLossTask, IntegerGradTask
+from tests.strategies.model_parallel.pipelines import PairedLinearTask
 
 CHECKS = {
     "several_workers",
@@ -91,6 +93,9 @@ def test_every_strategy_trains(name):
     strategy = parse(strategy_variants(name)[0])
     workers = 1 if name == "single" else 3
     task = CurveFitTask()
+    if name in NEEDS_LINEAR_PAIRS:
+        workers = 2
+        task = PairedLinearTask()
     weights = train(SIMULATED, strategy, task, workers)[0]["weights"]
     initial = plain_loop(task, steps=0, batch=8)
     assert [weight.shape for weight in weights] == [weight.shape for weight in initial]
