@@ -32,6 +32,7 @@ class ScriptNode:
     may_join: Any
     seconds_per_sample: float = 0.004
     batches: list = field(default_factory=list)
+    metrics: dict = field(default_factory=dict)
     result: Any = None
     error: str | None = None
 

@@ -112,6 +112,28 @@ class ReplicaSummary(Message):
     epsilon: float
 
 
+class LearningRates(Message):
+    """The learning rates that a user's loop has set in some steps of a round.
+
+    Attributes:
+        values: The index of the step, that of the optimizer, and its mean over the parameter groups.
+        may_differ: Whether the same script could give others on another node: this one has skipped a step, which the
+            schedule may not have counted, or its optimizer adapts them.
+    """
+
+    values: tuple[tuple[NonNegativeInt, NonNegativeInt, float], ...] = ()
+    may_differ: bool = False
+
+    def difference_from(self, other: LearningRates, name: str) -> str | None:
+        """Describe the first difference from the node `name`, in the steps that both have."""
+        expected = {(step, index): rate for step, index, rate in other.values}
+        for step, index, rate in self.values:
+            other_rate = expected.get((step, index), rate)
+            if not math.isclose(rate, other_rate, rel_tol=1e-3, abs_tol=1e-8):  # a node may compute it in float32
+                return f"its learning rate in step {step + 1} was {rate:.6g}, but {other_rate:.6g} on {name}"
+        return None
+
+
 class Report(Message):
     """What a node tells the others when it acknowledges a round.
 
@@ -124,6 +146,7 @@ class Report(Message):
         max_share: The most samples of a global batch that it can take, if there is a limit.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
+        learning_rates: Those of its local steps, if no scheduler in the recipe sets them.
         update_norm: The norm of its own contribution, or None if it had none.
         is_result_finite: Whether the result of the exchange was finite.
         replica: Its weights before the round is applied. None if there is nothing to compare.
@@ -140,6 +163,7 @@ class Report(Message):
     max_share: NonNegativeInt | None = None
     has_overflow: bool = False
     data_checksum: tuple[int, int] | None = None
+    learning_rates: LearningRates = LearningRates()
     update_norm: float | None = None
     is_result_finite: bool = True
     replica: ReplicaSummary | None = None

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
+from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.call import _call_strategy_hook
 from torch import Tensor, nn
@@ -21,6 +22,7 @@ from geartrain.integrations.job_steps import JobSteps
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
 from geartrain.runtime.init import script_node
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.user_loop.elastic_driver import ElasticStepDriver
 from geartrain.training.user_loop.job import AttachedJob
 from geartrain.training.user_loop.sharded_loader import LoadedStep
 
@@ -167,6 +169,9 @@ class GeartrainStrategy(DDPStrategy):
         fit_loop._data_fetcher.prefetch_batches = 0  # the next share is not known before this step has ended
         iter(fit_loop._data_fetcher)
         job_steps.on_job_end = self._stop
+        trainer = self.lightning_module.trainer
+        if isinstance(job.driver, ElasticStepDriver) and not trainer.barebones:
+            self._set_while_training(trainer, "callbacks", [_JobMetricsCallback(job.driver), *trainer.callbacks])
 
     def _stop(self) -> None:
         trainer = self.lightning_module.trainer
@@ -374,6 +379,17 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
                 self._attach_strategy()
             self._loop.load_strategy_state(_strategy_state_folder(path))
         return remainder
+
+
+class _JobMetricsCallback(Callback):
+    """Shows the metrics of a whole elastic job in the progress bar and the loggers."""
+
+    def __init__(self, driver: ElasticStepDriver) -> None:
+        self._driver = driver
+
+    def on_train_batch_end(self, trainer: Any, module: Any, *args: Any, **options: Any) -> None:
+        for name, value in self._driver.job_metrics().items():
+            module.log(f"job/{name}", float(value), prog_bar=True)
 
 
 class _BackwardSyncControl:

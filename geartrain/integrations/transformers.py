@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from torch import Tensor, nn
@@ -62,6 +63,10 @@ class GeartrainTrainer(Trainer):
         self._coupled_loss = coupled_loss
         self._job_steps: JobSteps | None = None  # while it trains in an elastic job
         self._loaded_step: LoadedStep | None = None
+        self._elastic_driver: ElasticStepDriver | None = None
+        self._num_logged_losses = 0
+        self._earlier_loss: Any = 0  # of this step's micro-batches
+        self._loss_factor = 1.0
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._checkpoint: str | None = None
         super().__init__(*args, **options)
@@ -84,6 +89,8 @@ class GeartrainTrainer(Trainer):
             self._restore.callback(self._loop.abort)
             output = super().train(*args, **options)
             self._loop.detach_strategy()
+            if self._elastic_driver is not None and self._elastic_driver.job_losses:
+                output = output._replace(training_loss=output.metrics["train_loss"])
             return output
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
@@ -118,16 +125,16 @@ class GeartrainTrainer(Trainer):
             if num_items_in_batch == 0:
                 num_items_in_batch = num_items_in_batch + 1
         self.current_gradient_accumulation_steps = len(step.batches)
-        total_loss: Any = 0
+        self._earlier_loss = 0
         for index, batch in enumerate(step.batches):
             self.accelerator.sync_gradients = index == len(step.batches) - 1
             job.driver.dispatcher.scale_gradients(factors[index])
+            self._loss_factor = factors[index]
             loss: Tensor = super().training_step(model, batch, num_items_in_batch)
-            total_loss = total_loss + factors[index] * loss
+            self._earlier_loss = self._earlier_loss + factors[index] * loss
             if index > 0:
                 self.current_flos += float(self.floating_point_ops(batch))
-        job.observe(total_loss)
-        return total_loss
+        return self._earlier_loss
 
     def _attach_strategy(self) -> AttachedJob:
         job = self._loop.attach_strategy(
@@ -141,6 +148,7 @@ class GeartrainTrainer(Trainer):
         job.driver.dispatcher.user_optimizers = [self.optimizer]
         if self._job_steps is not None:
             self._job_steps.connect(job)
+            self._share_losses(job)
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
         self._loop.set_progress(self.state.global_step, self.state.max_steps)
@@ -180,6 +188,30 @@ class GeartrainTrainer(Trainer):
         self.add_callback(_EpochCallback(self._loop))
         self._restore.callback(self.remove_callback, _EpochCallback)
         return job_steps
+
+    def _share_losses(self, job: AttachedJob) -> None:
+        """Report each step's loss before its last backward pass, in which `ddp` commits the round."""
+        original = self.accelerator.backward
+
+        def backward(loss: Tensor, **options: Any) -> None:
+            if self.accelerator.sync_gradients:
+                job.observe(self._earlier_loss + self._loss_factor * loss.detach())
+            original(loss, **options)
+
+        self._set_while_training(self.accelerator, backward=backward)
+        self._set_while_training(self, _elastic_driver=job.driver, _num_logged_losses=0)
+
+    def log(self, logs: dict[str, float], *args: Any, **options: Any) -> None:
+        """Log metrics. In an elastic job, use the loss of all nodes, and add their throughput and number."""
+        driver = self._elastic_driver
+        if driver is not None and "loss" in logs:
+            logs.update(driver.job_metrics())
+            if new_losses := driver.job_losses[self._num_logged_losses :]:
+                logs["loss"] = fmean(new_losses)
+            self._num_logged_losses = len(driver.job_losses)
+        if driver is not None and "train_loss" in logs and driver.job_losses:
+            logs["train_loss"] = fmean(driver.job_losses)
+        super().log(logs, *args, **options)
 
     def get_total_train_batch_size(self, args: Any) -> Any:
         """Return the global batch size."""

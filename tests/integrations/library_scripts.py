@@ -63,6 +63,7 @@ def hf_trainer(node, kind="rows", strategy="ddp", resume=None, **arguments):
         use_cpu=True,
         report_to=[],
         disable_tqdm=True,
+        logging_steps=1,
         optim="sgd",
         learning_rate=0.2,
         max_grad_norm=0.3,
@@ -85,6 +86,7 @@ def hf_trainer(node, kind="rows", strategy="ddp", resume=None, **arguments):
         trainer = GeartrainTrainer(strategy=strategy, coupled_loss=kind == "coupled", **options)
         model.register_forward_pre_hook(on_forward, with_kwargs=True)
     trainer.train(resume_from_checkpoint=resume)
+    trainer.state.save_to_json("state.json")
     return flat_weights(model), trainer.state.global_step
 
 
@@ -175,6 +177,8 @@ def lightning_trainer(node, kind="rows", resume=False):
         logger=False,
     )
     trainer.fit(module, loader, DataLoader(range(ROWS), 30), ckpt_path=Path("left-job.ckpt") if resume else None)
+    if node:
+        node.metrics = dict(trainer.progress_bar_metrics)
     return flat_weights(module), trainer.global_step, trainer.current_epoch, trainer.callback_metrics["validation"]
 
 

@@ -2,6 +2,7 @@
 
 import importlib
 import importlib.util
+import json
 import os
 import signal
 from collections import Counter
@@ -32,6 +33,11 @@ def single_process(name, server, folder, **options):
     return node.result
 
 
+def trainer_logs(folder):
+    history = json.loads((folder / "state.json").read_text())["log_history"]
+    return {entry["step"]: entry for entry in history if "loss" in entry}
+
+
 def slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
@@ -58,6 +64,17 @@ def test_two_nodes_share_the_work_of_one_process(name, kind, job_server, tmp_pat
     torch.testing.assert_close(first.result, expected)
     torch.testing.assert_close(second.result, expected)
     assert second.rows
+    if name == "hf_trainer":
+        plain = trainer_logs(tmp_path / "plain/node-0")
+        logs = trainer_logs(tmp_path / "node-1")
+        assert logs[min(logs)]["num_nodes"] == 2
+        for step, entry in logs.items():
+            assert entry["loss"] == pytest.approx(plain[step]["loss"], abs=2e-4)
+            assert entry["samples_per_second"] > 0
+    if (name, kind) == ("lightning_trainer", "rows"):
+        assert second.metrics["job/samples_per_second"] > 0
+        if first.metrics["job/num_nodes"] == second.metrics["job/num_nodes"]:  # neither has ended on standby
+            assert first.metrics["job/loss"] == second.metrics["job/loss"]
     # A node whose share of an epoch's shorter last step is empty repeats a row, with a weight of zero.
     counts = Counter(first.rows + second.rows)
     assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 61

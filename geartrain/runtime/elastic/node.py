@@ -457,7 +457,6 @@ class JobNode(ElasticNode):
         return {name: tensor for name, tensor in state["loop"]["untrained"].items() if name in parameters}
 
     def _transfer_state(self, decision: _NodeDecision) -> None:
-        begin = time.monotonic()
         with self._recorder.record_blocked_time("state of a node"):
             synchronize(self._ctx.device)  # the transfers' threads do not use the loop's stream
             self._serve_state(decision)
@@ -466,7 +465,6 @@ class JobNode(ElasticNode):
                 self._load_state(state)
             elif self._workers.rank == 0:
                 self._transport.wait(_POLL_SECONDS)
-        self.waiting_seconds += time.monotonic() - begin
 
     def _state(self) -> dict[str, Any]:
         """Return what a joining node needs."""
@@ -709,7 +707,6 @@ class JobNode(ElasticNode):
                     if time.monotonic() - begin > _QUIET_SECONDS:
                         self._log_wait(logged_waits)
                     self._transport.wait(_POLL_SECONDS)
-        self.waiting_seconds += time.monotonic() - begin
 
         self.record = decision.record or self.record
         self._is_exact = decision.is_exact
@@ -756,7 +753,8 @@ class JobNode(ElasticNode):
         record = self.record
         assert record is not None, "this node is a member"
         for event in record.events:
-            concerns_node = bool(self._logged_members) or event.node_id == self.id or event.kind == "rolled back"
+            is_new_rollback = event.kind == "rolled back" and event not in self._protocol.earlier_events
+            concerns_node = bool(self._logged_members) or event.node_id == self.id or is_new_rollback
             if event.number > self._logged_event and event.kind != "joined" and concerns_node:
                 logger.warning("Node %s", event)
         self._logged_event = max((event.number for event in record.events), default=0)

@@ -28,7 +28,7 @@ from typing import Literal
 from pydantic import NonNegativeInt, ValidationError
 
 from geartrain.common.errors import NodeRefusedError
-from geartrain.common.job_record import Identifier, JobRecord, JobSpec, Member, Message, Report, State
+from geartrain.common.job_record import Event, Identifier, JobRecord, JobSpec, Member, Message, Report, State
 from geartrain.runtime.elastic import rules
 from geartrain.runtime.elastic.presence import SILENCE_SECONDS, Peers, Presence, worker_address
 from geartrain.runtime.elastic.review import repair_drift
@@ -86,6 +86,7 @@ class Participant:
     Attributes:
         record: The newest record whose state this node has or had.
         latest: The newest record that it has read.
+        earlier_events: Those from before it arrived. Empty if the job has discarded steps of its checkpoint.
         has_joined: Whether it has ever been a member.
         waiting_for: What keeps the job from running, as words for the user, or None.
     """
@@ -122,6 +123,7 @@ class Participant:
 
         self.record: JobRecord | None = None
         self.latest: JobRecord | None = None
+        self.earlier_events: tuple[Event, ...] = ()
         self.has_joined = False
         self.waiting_for: str | None = None
         self._revision = 0
@@ -562,6 +564,9 @@ class Participant:
             if record.state.id == self.peers.own.round_id and not self._has_state(record):
                 return  # it first applies the commit, as the others do
             self.peers.update(is_exact=False)
+        state = self.peers.own.state
+        if self.latest is None and (state is None or state.common_index(record.state) == state.index):
+            self.earlier_events = record.events
         self.latest = record
         self.peers.announce(job_id=record.job_id)
         is_unchanged = self.record is None and self.peers.own.step == self._first_step

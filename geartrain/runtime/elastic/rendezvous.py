@@ -52,6 +52,7 @@ class JobRendezvous:
 
     def poll_batch(self, own: BatchProposal) -> BatchProposal | None:
         """Return the batch sizes of the job, or else those of the first node that has proposed any."""
+        can_read_store = self._transport.read() is not None  # otherwise it may hold a job with other sizes
         self.poll_job()
         if self.job is not None:
             spec = self.job.spec
@@ -59,7 +60,7 @@ class JobRendezvous:
         proposals = [peer.proposal for peer in self._peers.alive().values() if peer.proposal is not None]
         earliest = min([own, *proposals], key=lambda proposal: proposal.time)
         self._peers.announce(proposal=earliest)
-        return earliest if self._peers.has_discovered_all() else None
+        return earliest if can_read_store and self._peers.has_discovered_all() else None
 
     def poll_plan(self) -> MeasuringPlan | None:
         """Return the nodes to measure with, once they are known. The one with the lowest ID proposes them."""

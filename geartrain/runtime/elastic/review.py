@@ -86,6 +86,23 @@ def _distance(replica: ReplicaSummary, reference: ReplicaSummary) -> float:
     return distance / (reference.norm or replica.norm or 1.0)
 
 
+def review_learning_rates(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
+    """Return the record without the members that follow another schedule. As with the recipe, seniority decides."""
+    reference = None
+    for member in record.members:
+        rates = reports[member.id].learning_rates
+        if rates.may_differ and reference is None:
+            break  # among the others, it is unknown which one has the job's schedule
+        if rates.may_differ or not rates.values:
+            continue
+        if reference is None:
+            reference = member
+        elif difference := rates.difference_from(reports[reference.id].learning_rates, reference.name):
+            detail = f"{difference}; use the same schedule on all nodes, and compute it from job.step"
+            record = record.without(member.id).with_event("evicted", member, now, detail)
+    return record
+
+
 def review_updates(record: JobRecord, reports: Mapping[str, Report], now: float) -> tuple[JobRecord, bool]:
     """Return the record with the consequences of non-finite updates, and whether the round may be committed.
 

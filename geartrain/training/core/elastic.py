@@ -175,7 +175,6 @@ class ElasticNode(ABC):
         failure: Why it has left, unless it was told to.
         final_step: The number of the job's steps, once it has ended and this node has the final model.
         rounds_by_num_nodes: How many of the strategy's rounds this node has completed, by the number of nodes in them.
-        waiting_seconds: The time spent so far on joining, pauses and commits. Exchanges are not included.
     """
 
     id: str
@@ -185,7 +184,6 @@ class ElasticNode(ABC):
     failure: str | None = None
     final_step: int | None = None
     rounds_by_num_nodes: Counter[int]
-    waiting_seconds = 0.0
 
     @abstractmethod
     def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import signal
 import threading
 import warnings
@@ -13,6 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.common.errors import RunError, StrategyError
@@ -30,6 +32,7 @@ from geartrain.training.recipe.description import describe_loop, find_changes, u
 from geartrain.training.user_loop.batch_source import order_checksum
 from geartrain.training.user_loop.choice import ChoosesStrategy
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
+from geartrain.training.user_loop.learning_rates import LearningRateLog, mean_learning_rate
 from geartrain.training.user_loop.step_driver import StepDriver
 from geartrain.training.user_loop.work_split import BatchShare
 
@@ -48,6 +51,9 @@ class ElasticStepDriver(StepDriver):
         max_grad_norm: The loop's clipping, if a library knows it. Nodes must agree on it.
         best_checkpoint: The score of this node's best checkpoint, and a function that loads it. If any nodes set this,
             the job ends with the model of the highest score.
+        job_losses: The mean loss over all nodes, for each round of this node that had a finite one.
+        learning_rates: Those of the open round. The nodes compare them.
+        has_live_schedules: Whether the schedules come from a loop that has trained, and not straight from a checkpoint.
     """
 
     def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int, strategy: Strategy) -> None:
@@ -56,6 +62,13 @@ class ElasticStepDriver(StepDriver):
         self.node = ctx.elastic
         self.max_grad_norm: float | None = None
         self.best_checkpoint: tuple[float, Callable[[], None]] | None = None
+        self.job_losses: list[float] = []
+        self.learning_rates = LearningRateLog()
+        self.has_live_schedules = False
+        self._rate_before_update: float | None = None
+        self._has_reported_other_rates = False
+        dispatcher.on_optimizer_step = self._log_learning_rate
+        dispatcher.after_optimizer_step = self._check_learning_rate_unchanged
         self._strategy = strategy
         if self._chosen_strategy is not None and not self.node.has_membership:
             raise unsupported_strategy_error(strategy)
@@ -236,11 +249,40 @@ class ElasticStepDriver(StepDriver):
         weight = self.dispatcher.assigned_weight
         if weight is None:
             weight = 1.0
+        if weight == 0:  # the loss of a batch without tokens may be NaN
+            return
         self._loss_sum = self._loss_sum + weight * loss.detach().float()
         self._loss_denominator += weight
 
+    def job_metrics(self) -> dict[str, float]:
+        """Return the job's latest `loss`, `samples_per_second` and `num_nodes`, as far as they are known."""
+        record = self.node.record
+        if record is None:
+            return {}
+        metrics = {"loss": record.loss, "samples_per_second": record.throughput, "num_nodes": len(record.members)}
+        return {name: value for name, value in metrics.items() if value is not None}
+
+    def _log_learning_rate(self, optimizer: Optimizer) -> None:
+        # The recipe covers schedulers, and the comparison of the weights covers synchronous training.
+        if self._loop is None or self._share is None or self.schedulers or self.dispatcher.step_hooks.sums_gradients:
+            return
+        if self.dispatcher.has_overflow:
+            self.learning_rates.may_differ = True
+        self._rate_before_update = mean_learning_rate(optimizer)
+        self.learning_rates.add(self._loop.step, self.dispatcher.optimizers.index(optimizer), self._rate_before_update)
+
+    def _check_learning_rate_unchanged(self, optimizer: Optimizer) -> None:
+        if self._rate_before_update is not None and mean_learning_rate(optimizer) != self._rate_before_update:
+            self.learning_rates.may_differ = True
+        self._rate_before_update = None
+
+    def _skip_step(self) -> None:
+        self.learning_rates.may_differ = True
+        super()._skip_step()
+
     def _end_step(self) -> None:
         super()._end_step()
+        self.has_live_schedules = True
         self._uncommitted_samples += self._num_samples
         self._uncommitted_job_samples += self._num_job_samples
         self._num_samples = 0
@@ -259,8 +301,12 @@ class ElasticStepDriver(StepDriver):
             return own
         return float(sum(mean * workers for mean, workers in means) / sum(workers for _, workers in means))
 
+    def enter_running_epoch(self) -> None:
+        if self.has_live_schedules:  # they already have the effect of that code, such as `lr *= 0.1`
+            self.hold_schedules()
+
     def hold_schedules(self) -> None:
-        """The loop now runs its code for the end of an epoch, whose effect on the schedules must be undone."""
+        """The loop now runs its code between two epochs, whose effect on the schedules must be undone."""
         states = [scheduler.state_dict() for scheduler in self.schedulers]
         options = [optimizer_options(optimizer) for optimizer in self.dispatcher.optimizers]
         self._held_schedules = copy.deepcopy((states, options))
@@ -305,6 +351,7 @@ class ElasticStepDriver(StepDriver):
             max_share=self._max_node_share,
             has_overflow=self.dispatcher.has_overflow,
             data_checksum=self._data_checksum,
+            learning_rates=self.learning_rates.report(),
         )
 
     def on_commit(self, record: JobRecord) -> None:
@@ -312,8 +359,23 @@ class ElasticStepDriver(StepDriver):
         self._clear_report()
         if self.dispatcher.is_syncing and any(report.has_overflow for report in record.reports.values()):
             self.dispatcher.has_overflow = True
+        has_new_loss = any(report.loss_denominator > 0 for report in record.reports.values())
+        if has_new_loss and record.loss is not None and math.isfinite(record.loss):
+            self.job_losses.append(record.loss)
+        self._report_other_learning_rates(record)
+
+    def _report_other_learning_rates(self, record: JobRecord) -> None:
+        """Warn of a difference for which this node was not evicted; see `LearningRates.may_differ`."""
+        senior = next((member for member in record.members if member.id in record.reports), None)
+        if senior is None or self._has_reported_other_rates or self.ctx.rank > 0:
+            return
+        own = record.reports[self.node.id].learning_rates
+        if difference := own.difference_from(record.reports[senior.id].learning_rates, senior.name):
+            self._has_reported_other_rates = True
+            logger.warning("This node may have another schedule: %s; compute it from job.step", difference)
 
     def _clear_report(self) -> None:
+        self.learning_rates.clear()
         self._uncommitted_samples = -self._num_samples
         self._uncommitted_job_samples = -self._num_job_samples
         self._loss_sum = 0.0
@@ -321,10 +383,14 @@ class ElasticStepDriver(StepDriver):
 
     # --- state ---
 
+    def shared_state_dict(self) -> dict[str, Any]:
+        return {**super().shared_state_dict(), "rates_may_differ": self.learning_rates.may_differ}
+
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         super().load_shared_state_dict(state)
         self._clear_report()
         self._data_checksum = None
+        self.learning_rates.may_differ = state.get("rates_may_differ", False)  # a fixed cluster saves none
         self.dispatcher.loaded_weights.has_loaded_state = True
 
     def state_dict(self) -> dict[str, Any]:
@@ -413,8 +479,13 @@ class _UserLoop(ElasticLoop):
             dispatcher.has_overflow = True
 
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "loop": self._driver.shared_state_dict()}
+        return {
+            **super().state_dict(),
+            "loop": self._driver.shared_state_dict(),
+            "has_live_schedules": self._driver.has_live_schedules,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._driver.load_shared_state_dict(state["loop"])
+        self._driver.has_live_schedules = state["has_live_schedules"]
         super().load_state_dict(state)

@@ -68,6 +68,8 @@ class HookDispatcher:
         compute_seconds: The time of a timed iteration so far, without that in the strategy.
         is_syncing: Whether the strategy is synchronizing gradients right now.
         has_overflow: In an elastic job, whether a scaled gradient has overflowed in this step on any node.
+        on_optimizer_step: Called before each of the loop's optimizers steps, even if a scaler skips the update.
+        after_optimizer_step: Called after that, and before the strategy ends its step.
     """
 
     step_hooks: StepHooks
@@ -100,6 +102,8 @@ class HookDispatcher:
         self.compute_seconds = 0.0
         self.is_syncing = False
         self.has_overflow = False
+        self.on_optimizer_step: Callable[[Optimizer], None] = lambda optimizer: None
+        self.after_optimizer_step: Callable[[Optimizer], None] = lambda optimizer: None
         self._is_elastic = ctx.elastic is not None
         self._in_iteration = False
         self._compute_start: float | None = None
@@ -388,6 +392,7 @@ class HookDispatcher:
         if (self._has_run_backward or has_closure) and not self._stepped_optimizers:
             self.loaded_weights.notify_strategy()
             self.step_hooks.before_step()
+        self.on_optimizer_step(optimizer)
 
     def _check_trainable_parameters_unchanged(self, optimizer: Optimizer) -> None:
         parameters = {id(p): p for p in self._loop.model.parameters()}
@@ -423,6 +428,7 @@ class HookDispatcher:
         self._end_optimizer_step(optimizer)
 
     def _end_optimizer_step(self, optimizer: Optimizer) -> None:
+        self.after_optimizer_step(optimizer)
         self._num_optimizer_steps += 1
         self.has_stepped = self._has_run_backward
         self._stepped_optimizers.add(optimizer)

@@ -131,6 +131,8 @@ class ShardedLoader:
             if driver.begin_step() is None or self._position.epoch >= count:
                 return
             epoch = self._position.epoch
+            if self._position.index > 0:
+                driver.enter_running_epoch()
             yield epoch
             driver.end_step_if_taken()
             if not driver.has_ended:

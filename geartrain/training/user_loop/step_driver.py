@@ -285,6 +285,10 @@ class StepDriver:
         """Implement `AttachedJob.observe`."""
         self.dispatcher.step_hooks.observe(loss)
 
+    def enter_running_epoch(self) -> None:
+        """Called before the loop runs its code for the start of an epoch of which some steps are already done."""
+        return
+
     def hold_schedules(self) -> None:
         """Called when the loop leaves an epoch because the job is no longer in it. A fixed cluster never does."""
         return

@@ -242,3 +242,22 @@ def test_nodes_that_start_together_measure_together_and_later_ones_do_not(server
 def test_nodes_take_the_batch_that_was_proposed_first(server):
     with closing(server.create_context().elastic) as first, closing(server.create_context().elastic) as second:
         assert first.agree_on_batch(8, 4) == second.agree_on_batch(6, 6) == (8, 4)
+
+
+def test_a_node_does_not_choose_the_batch_while_it_cannot_read_the_store(server, monkeypatch):
+    SummingNode(server).totals()
+    with closing(server.create_context().elastic) as node:
+        node._connect()
+        read = node._transport.read
+        failures = [None] * 4
+        monkeypatch.setattr(node._transport, "read", lambda: failures.pop() if failures else read())
+        assert node.agree_on_batch(8, 4) == (BATCH, 4)
+
+
+def test_a_later_node_does_not_repeat_the_warning_of_a_rollback(server, monkeypatch, caplog):
+    monkeypatch.setattr("geartrain.runtime.elastic.protocol.LONG_WAIT_SECONDS", 0.0)
+    with pytest.raises(ZeroDivisionError):
+        SummingNode(server, {3: lambda node: 1 / 0}).totals()
+    for node in start_pair(server):
+        assert node.totals() == [expected_total(STEPS)]
+    assert caplog.text.count("rolled the job back") == 1

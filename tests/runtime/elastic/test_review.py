@@ -10,6 +10,7 @@ from geartrain.runtime.elastic import replica_summary
 from geartrain.runtime.elastic.review import repair_drift
 from geartrain.runtime.elastic.rules import review_round
 from geartrain.runtime.elastic.workers import merge_reports
+from geartrain.training.user_loop.learning_rates import LearningRateLog
 
 WEIGHTS, NOISE = torch.randn(2, 5000, generator=torch.Generator().manual_seed(0))
 
@@ -83,3 +84,18 @@ def test_three_failures_in_a_row_evict_and_only_a_finite_update_ends_the_row(nor
             record, is_accepted = review_round(record, {"a": Report(), "b": Report(update_norm=1.0)}, 0.0)
             assert is_accepted
     assert (record.member("a") is not None) == remains
+
+
+@pytest.mark.parametrize("first_step", [0, 333, 499])
+@pytest.mark.parametrize(("has_skipped", "expected"), [("", ["b evicted"]), ("c", ["b evicted"]), ("b", []), ("a", [])])
+def test_learning_rates_are_compared_in_the_steps_that_nodes_have_in_common(first_step, has_skipped, expected):
+    reports = {"standby": Report()}
+    for name, start, scale in [("a", 0, 1), ("b", first_step, 2), ("c", first_step, 1 + 1e-7)]:
+        log = LearningRateLog()
+        log.may_differ = name == has_skipped
+        for step in range(start, 500):
+            log.add(step, 0, scale / (step + 1))
+        assert len(log.report().values) <= 16
+        reports[name] = Report(learning_rates=log.report())
+    record, is_accepted = review_round(job_of(reports), reports, 0.0)
+    assert (events_of(record), is_accepted) == (expected, not expected)

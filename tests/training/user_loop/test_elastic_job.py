@@ -166,3 +166,62 @@ def test_a_node_that_replays_a_large_state_gets_a_share(job_server, tmp_path):
     first, second = run_nodes(script, job_server, tmp_path, join_step=1)
     assert max(map(len, second.batches)) > 1
     torch.testing.assert_close(first.result, second.result, rtol=0, atol=0)
+
+
+def descend(node, decay, overflow_step=None):
+    """Every gradient is 1, so the result is the sum of the learning rates."""
+    model = torch.nn.Linear(1, 1)
+    torch.nn.init.zeros_(model.bias)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    scaler = torch.amp.GradScaler("cpu", enabled=overflow_step is not None)
+    with gt.attach("local_sgd:period=2", model, optimizer) as job:
+        loader = job.shard(DataLoader(range(60), 10))
+        for _ in job.epochs(2):
+            optimizer.param_groups[0]["lr"] *= 0.5
+            for rows in loader:
+                node.on_batch(job, rows)
+                overflows = job.step == overflow_step
+                optimizer.zero_grad()
+                scaler.scale(model.bias.sum() * (torch.inf if overflows else 1)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                if not overflows:
+                    optimizer.param_groups[0]["lr"] *= decay
+    return -model.bias.item()
+
+
+@pytest.mark.parametrize("decay", [0.9, 0.8])
+def test_only_another_schedule_in_the_loops_body_evicts_a_late_node(decay, job_server, tmp_path):
+    def script(node):
+        return descend(node, decay if node.index else 0.9)
+
+    first, second = run_nodes(script, job_server, tmp_path, join_step=1, may_fail=True)
+    assert first.result == pytest.approx(sum(0.5 ** (1 + step // 6) * 0.9**step for step in range(12)))
+    if decay == 0.9:
+        assert second.result == first.result
+    else:
+        assert "0.324, but 0.3645" in second.error
+
+
+def test_a_schedule_that_lags_after_an_overflow_evicts_nobody(job_server, tmp_path):
+    first, second = run_nodes(lambda node: descend(node, 0.9, [None, 2][node.index]), job_server, tmp_path, join_step=1)
+    assert first.result == second.result
+
+
+def test_a_schedule_that_lags_under_period_seconds_evicts_nobody(job_server, tmp_path):
+    def script(node):
+        node.seconds_per_sample = 0.2 * node.index
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        with gt.attach("local_sgd:period=4,period_seconds=0.1", model, optimizer) as job:
+            for _ in job.steps(20):
+                node.on_batch(job, torch.zeros(1))
+                optimizer.zero_grad()
+                model.bias.sum().backward()
+                optimizer.step()
+                optimizer.param_groups[0]["lr"] *= 0.9
+        return model.bias.item()
+
+    first, second = run_nodes(script, job_server, tmp_path, join_step=0)
+    assert first.result == second.result
+    assert 0 < len(second.rows) < 16
