@@ -41,7 +41,7 @@ MAX_EARLY_BYTES = 2**27
 TICK_SECONDS = 0.1
 
 _WAITING_SECONDS = 1.0
-_LINGER_SECONDS = 60.0  # for which a closed channel goes on sending to a peer that accepts nothing
+_LINGER_SECONDS = 60.0  # for which a closed channel keeps sending to a peer that accepts nothing
 _IDLE_PEER_SECONDS = 600.0
 _MAX_CLOSED_CHANNELS = 4096
 _MAX_REASON_BYTES = 512

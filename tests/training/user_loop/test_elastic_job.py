@@ -13,7 +13,7 @@ import geartrain as gt
 from geartrain.training.user_loop import elastic_driver
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers_on_second_node
-from tests.training.user_scripts import ROWS, SCRIPTS, Unattached, epoch_loop, gan, scaled_loop
+from tests.training.example_loops import ROWS, SCRIPTS, Unattached, epoch_loop, gan, scaled_loop
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
 attach_ddp = partial(gt.attach, "ddp")

@@ -16,8 +16,8 @@ import geartrain as gt
 from geartrain.common.errors import GeartrainError
 from geartrain.training.shares import share_ranges
 from geartrain.training.user_loop import work_split
+from tests.training.example_loops import DATASET, INPUTS, SCRIPTS, Unattached, epoch_loop, flat_weights, gan, make_model
 from tests.training.loops import run
-from tests.training.user_scripts import DATASET, INPUTS, SCRIPTS, Unattached, epoch_loop, flat_weights, gan, make_model
 
 
 @pytest.mark.parametrize("workers", [1, 3])
