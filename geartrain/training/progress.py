@@ -53,6 +53,9 @@ class TrainingProgress(Callback):
             self._bar.update(self._row, completed=step)
 
     def on_log(self, metrics: StepMetrics) -> None:
+        # A node that joins an elastic job logs the earlier steps for its trackers. Only those have no time.
+        if metrics.step_time is None and not metrics.evaluation:
+            return
         parts = []
         if metrics.loss is not None:
             parts.append(f"loss {format_metric(metrics.loss)}")

@@ -26,7 +26,7 @@ class Unattached:
     def epochs(self, count):
         return range(count)
 
-    def steps(self, count, batch_size):
+    def steps(self, count, batch_size, **options):
         return range(count)
 
     def set_loss_denominator(self, count):
@@ -128,10 +128,49 @@ def scaled_loop(attach, on_batch=ignore_batch, *, has_scaler=True):
     return {"model": flat_weights(model)}
 
 
+def summed_loop(attach, on_batch=ignore_batch, *, accumulate=2, **shard_options):
+    """A summed loss and a scaler. Unlike Adam or clipping, plain SGD does not hide the size of the gradients."""
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.003)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=4)
+    job = attach(model, optimizer, scaler=scaler, num_microbatches=accumulate)
+    loader = job.shard(DataLoader(DATASET, 12, shuffle=True), loss_reduction="sum", **shard_options)
+    for _ in job.epochs(5):
+        for index, (rows,) in enumerate(loader):
+            on_batch(job, rows)
+            scaler.scale(mse_loss(model(INPUTS[rows]), TARGETS[rows], reduction="sum")).backward()
+            if (index + 1) % accumulate == 0:
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+    job.finish()
+    return {"model": flat_weights(model)}
+
+
+def summed_steps(attach, on_batch=ignore_batch):
+    """A summed loss without a loader. The model is frozen between steps, as one half of a GAN may be."""
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.003)
+    job = attach(model, optimizer, num_microbatches=2)
+    for _ in job.steps(4, batch_size=10, loss_reduction="sum"):
+        model.requires_grad_(True)
+        optimizer.zero_grad()
+        for batch in torch.arange(20).split(10):
+            rows = batch[job.share]
+            on_batch(job, rows)
+            mse_loss(model(INPUTS[rows]), TARGETS[rows], reduction="sum").backward()
+        optimizer.step()
+        model.requires_grad_(False)
+    job.finish()
+    return {"model": flat_weights(model)}
+
+
 SCRIPTS = {
     "epochs": epoch_loop,
     "accumulation": lambda *args: epoch_loop(*args, accumulate=2),
     "stream": lambda *args: epoch_loop(*args, dataset=ShuffledStream()),
     "gan": gan,
     "scaler": scaled_loop,
+    "summed": summed_loop,
+    "summed_steps": summed_steps,
 }

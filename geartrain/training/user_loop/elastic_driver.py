@@ -136,6 +136,8 @@ class ElasticStepDriver(StepDriver):
         )
         recipe["extra state"] = ", ".join(type(item).__name__ for item in self.extra_state) or "none"
         recipe["local data"] = str(self.plan.local_samples is not None)
+        if self.plan.loss_reduction == "sum":
+            recipe["loss_reduction"] = "sum"
         spec = JobSpec(
             name=type(self._model).__name__,
             strategy=str(strategy),

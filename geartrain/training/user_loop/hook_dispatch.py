@@ -215,15 +215,27 @@ class HookDispatcher:
         self.scale_gradients(1.0)
         self._in_iteration = False
 
-    def scale_gradients(self, factor: float) -> None:
-        """Multiply the gradients of the following backward passes by `factor`, before they are accumulated."""
+    def scale_gradients(self, factor: float, *, include_frozen: bool = False) -> None:
+        """Multiply the gradients of the following backward passes by `factor`, before they are accumulated.
+
+        Args:
+            include_frozen: Also those of parameters that are frozen now, which a GAN may unfreeze before backward.
+        """
         while self._scaling_handles:
             self._scaling_handles.pop().remove()
         if factor == 1:
             return
+
+        def scale(gradient: torch.Tensor) -> torch.Tensor:
+            return gradient * factor
+
         for parameter in self._parameters:
             if parameter.requires_grad:
-                self._scaling_handles.append(parameter.register_hook(lambda gradient: gradient * factor))
+                self._scaling_handles.append(parameter.register_hook(scale))
+            elif include_frozen:
+                parameter.requires_grad_(True)  # a frozen tensor keeps its hooks, but accepts no new ones
+                self._scaling_handles.append(parameter.register_hook(scale))
+                parameter.requires_grad_(False)
 
     def _get_batch_weight(self) -> float:
         if self.assigned_weight is None:

@@ -15,7 +15,7 @@ from torch.amp.grad_scaler import GradScaler
 
 from geartrain.common.errors import StrategyError
 from geartrain.training.user_loop.step_driver import StepDriver
-from geartrain.training.user_loop.work_split import WorkPlan
+from geartrain.training.user_loop.work_split import LossReduction, WorkPlan
 
 if TYPE_CHECKING:
     from geartrain.training.user_loop.sharded_loader import ShardedLoader
@@ -61,10 +61,12 @@ class AttachedJob:
 
     # --- data ---
 
-    def shard(self, loader: Any, *, max_share: int | None = None, local: bool = False) -> ShardedLoader:
+    def shard(
+        self, loader: Any, *, max_share: int | None = None, local: bool = False, loss_reduction: LossReduction = "mean"
+    ) -> ShardedLoader:
         """Return a loader that yields this worker's part of each of `loader`'s batches.
 
-        The loader's batch size is the global one, and the loop's loss must be a mean over the samples that it gets.
+        The loader's batch size is the global one, and the loop computes its loss over the samples that it gets.
         Shares follow the measured speeds in elastic jobs and under `auto`, and are otherwise equal. All workers but the
         first get new seeds for their global random generators, so that they draw different noise.
 
@@ -75,6 +77,9 @@ class AttachedJob:
                 cannot take a whole batch, the rest is dropped, with a warning.
             local: Whether each node has its own dataset. It then counts by the size of that, and an epoch has as many
                 samples as all datasets together.
+            loss_reduction: Whether the loss is the "mean" or the "sum" over those samples. For a sum, gradients are
+                multiplied by the global batch size over this worker's. Every term of the loss must then be such a
+                sum: a penalty on the weights would count once per worker. FSDP models need a mean.
 
         Raises:
             StrategyError: If the loader does not form batches or is already distributed, or the job has a loader.
@@ -86,7 +91,9 @@ class AttachedJob:
         count = self.driver.dispatcher.strategy_loop.num_microbatches
         source = BatchSource(loader, count)
         limit = self._samples_per_step("max_share", max_share)
-        self._loader = ShardedLoader(source, self.driver, unit=count, max_share=limit, local=local)
+        self._loader = ShardedLoader(
+            source, self.driver, unit=count, max_share=limit, local=local, loss_reduction=loss_reduction
+        )
         for scheduler in self.driver.schedulers:
             if hasattr(scheduler, "split_batches"):  # Accelerate's would otherwise step once for each process
                 scheduler.split_batches = True
@@ -99,13 +106,20 @@ class AttachedJob:
             raise StrategyError("job.epochs needs the training data; call loader = job.shard(loader) first")
         return self._loader.epochs(count)
 
-    def steps(self, count: int, *, batch_size: int | None = None, max_share: int | None = None) -> Iterator[int]:
+    def steps(
+        self,
+        count: int,
+        *,
+        batch_size: int | None = None,
+        max_share: int | None = None,
+        loss_reduction: LossReduction = "mean",
+    ) -> Iterator[int]:
         """Like `range(count)`, but start at the job's step and stop when the job ends. Take one step per iteration.
 
         Args:
             batch_size: The global size of each backward pass, of which this worker takes the rows `share`. Without it,
                 the loop reads a sharded loader, or each worker loads its own batches.
-            max_share: See `shard`.
+            max_share, loss_reduction: See `shard`.
         """
         self._check_attached()
         if batch_size is not None:
@@ -113,11 +127,14 @@ class AttachedJob:
                 batch=self._samples_per_step("batch_size", batch_size),
                 unit=self.driver.dispatcher.strategy_loop.num_microbatches,
                 max_share=self._samples_per_step("max_share", max_share),
+                loss_reduction=loss_reduction,
             )
             if plan != self.driver.plan:
                 self.driver.set_plan(plan)
         elif max_share is not None:
             raise StrategyError("max_share limits a share of the global batch; also pass batch_size")
+        elif loss_reduction != "mean":
+            raise StrategyError("loss_reduction needs a global batch; also pass batch_size, or give it to job.shard")
         return self.driver.steps(count, assigns_rows=batch_size is not None)
 
     def _samples_per_step(self, name: str, samples: int | None) -> int | None:

@@ -13,7 +13,7 @@ from typing import Any
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.training.user_loop.batch_source import BatchSource, StepSamples, order_checksum
 from geartrain.training.user_loop.step_driver import StepDriver
-from geartrain.training.user_loop.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
+from geartrain.training.user_loop.work_split import BatchShare, LossReduction, Microbatch, WorkPlan, split_each_batch
 
 SplitBatches = Callable[[Sequence[Sequence[Any]], BatchShare], list[Microbatch]]
 
@@ -27,7 +27,7 @@ class LoadedStep:
     Attributes:
         index: The position of the step in its epoch, from 0.
         batches: The collated micro-batches.
-        factors: For each, the factor of its gradients in a loop that averages the micro-batches' mean losses.
+        factors: For each, the factor of its gradients in a loop that averages the micro-batches' losses.
         accumulated_fraction: Less than 1 if the epoch ends before the step has its usual number of global batches.
     """
 
@@ -44,7 +44,7 @@ class ShardedLoader:
 
     Args:
         split: One of the functions of `work_split`.
-        unit, max_share: See `WorkPlan`.
+        unit, max_share, loss_reduction: See `WorkPlan`. A summed loss needs the default `split`.
         local: Whether each node has its own dataset.
     """
 
@@ -57,11 +57,13 @@ class ShardedLoader:
         unit: int = 1,
         max_share: int | None = None,
         local: bool = False,
+        loss_reduction: LossReduction = "mean",
     ) -> None:
         self._source = source
         self._driver = driver
         self._split = split
         self._is_local = local
+        self._is_loss_summed = loss_reduction == "sum"
         self._position = driver.position
         self._unfinished_epoch: int | None = None
         self._num_empty_passes = 0
@@ -79,6 +81,7 @@ class ShardedLoader:
             local_samples=len(source.dataset) if local else None,
             steps_per_epoch=steps_per_epoch,
             dataset=None if local else source.dataset,
+            loss_reduction=loss_reduction,
         )
         driver.set_plan(plan)
         driver.get_initial_order = source.current_order
@@ -106,7 +109,7 @@ class ShardedLoader:
         """Yield each micro-batch, and whether it is the last of the epoch."""
         for step in self.steps():
             for index, batch in enumerate(step.batches):
-                self._driver.dispatcher.scale_gradients(step.factors[index])
+                self._driver.dispatcher.scale_gradients(step.factors[index], include_frozen=self._is_loss_summed)
                 yield batch, step.ends_epoch and index == len(step.batches) - 1
 
     def _iterate_for_accelerate(self, prepared: Any) -> Iterator[Any]:
@@ -173,6 +176,8 @@ class ShardedLoader:
             ends_epoch = samples.next_order is not None
             num_job_samples = share.batch if self._is_local else sum(len(batch) for batch in samples.batches)
             factors = driver.assign(microbatches, num_job_samples)
+            if self._is_loss_summed:
+                factors = self._factors_for_sums(factors, samples, microbatches)
             driver.on_step_end = partial(self._advance, samples)
             ticket = driver.num_ended_steps
             yield LoadedStep(
@@ -189,6 +194,14 @@ class ShardedLoader:
             share = driver.begin_step()
         self._unfinished_epoch = None
         driver.hold_schedules()
+
+    def _factors_for_sums(self, factors: list[float], step: StepSamples, microbatches: list[Microbatch]) -> list[float]:
+        """Scale each micro-batch's sum to an estimate of its global batch's sum, which strategies can average."""
+        scaled = []
+        for factor, batch, microbatch in zip(factors, step.batches, microbatches, strict=True):
+            batch_size = self._source.batch_size if self._is_local else len(batch)
+            scaled.append(factor * batch_size / len(microbatch.samples))
+        return scaled
 
     def _count_empty_pass(self) -> None:
         self._num_empty_passes += 1

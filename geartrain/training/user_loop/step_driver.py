@@ -142,8 +142,19 @@ class StepDriver:
                 "with period_seconds, a slow worker skips steps, so its share of those batches would be lost.\n"
                 "  leave out period_seconds, or let each worker load its own batches in job.steps(count)"
             )
+        self._check_loss_reduction(plan.loss_reduction)
         self.plan = plan
         self._prepare_shares()
+
+    def _check_loss_reduction(self, reduction: str) -> None:
+        if reduction not in ("mean", "sum"):
+            raise StrategyError(f'loss_reduction must be "mean" or "sum", got {reduction!r}')
+        # FSDP assigns the gradients of its shards itself, so the hooks that scale them would never run.
+        if reduction == "sum" and any(is_dtensor(parameter) for parameter in self._model.parameters()):
+            raise StrategyError(
+                'loss_reduction="sum" needs an unsharded model.\n'
+                "  leave it out, and multiply the mean loss by the global batch size"
+            )
 
     def set_length(self, num_steps: int) -> None:
         """Tell the job how many steps it has in all."""
@@ -201,6 +212,9 @@ class StepDriver:
                 microbatches = split_each_batch([range(share.batch // num_microbatches)] * num_microbatches, share)
                 self.assign(microbatches, share.batch)
                 self.rows = list(microbatches[0].samples)
+                if self.plan.loss_reduction == "sum":
+                    batch_size = share.batch // num_microbatches
+                    self.dispatcher.scale_gradients(batch_size / len(self.rows), include_frozen=True)
             ticket = self.num_ended_steps
             yield self.step
             self.end_iteration(ticket, must_step=True)
@@ -246,6 +260,8 @@ class StepDriver:
                 "set_loss_denominator needs an unsharded model, and a batch of job.shard or job.steps.\n"
                 "  in other loops, give attach a batch_weight"
             )
+        if self.plan.loss_reduction == "sum":
+            raise StrategyError('with loss_reduction="sum", the loss has no denominator; remove set_loss_denominator')
         if self._num_samples == 0:
             count = 0
         self.dispatcher.assigned_weight = self._weight_of_items(count)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from geartrain.training.shares import shard_range
+
+LossReduction = Literal["mean", "sum"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,6 +23,7 @@ class WorkPlan:
         max_share: The most samples that one worker can take in a step.
         local_samples: The size of this node's own dataset, if each node has one.
         dataset: What must be equal on all nodes, if it is known.
+        loss_reduction: How the loop's loss combines the samples of a batch.
     """
 
     batch: int | None = None
@@ -30,6 +33,7 @@ class WorkPlan:
     local_samples: int | None = None
     steps_per_epoch: int | None = None
     dataset: Any = None
+    loss_reduction: LossReduction = "mean"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,7 +25,7 @@ def assert_all_equal(nodes, expected):
         torch.testing.assert_close(node.result, expected)
 
 
-@pytest.mark.parametrize("name", ["accumulation", pytest.param("stream", marks=pytest.mark.slow), "gan"])
+@pytest.mark.parametrize("name", ["accumulation", pytest.param("stream", marks=pytest.mark.slow), "gan", "summed"])
 def test_nodes_end_with_the_model_of_a_single_process(name, job_server, tmp_path):
     nodes = run_nodes(lambda node: SCRIPTS[name](attach_ddp, node.on_batch), job_server, tmp_path)
     assert_all_equal(nodes, SCRIPTS[name](Unattached))

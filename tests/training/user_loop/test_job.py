@@ -16,7 +16,17 @@ import geartrain as gt
 from geartrain.common.errors import GeartrainError
 from geartrain.training.shares import share_ranges
 from geartrain.training.user_loop import work_split
-from tests.training.example_loops import DATASET, INPUTS, SCRIPTS, Unattached, epoch_loop, flat_weights, gan, make_model
+from tests.training.example_loops import (
+    DATASET,
+    INPUTS,
+    SCRIPTS,
+    Unattached,
+    epoch_loop,
+    flat_weights,
+    gan,
+    make_model,
+    summed_loop,
+)
 from tests.training.loops import run
 
 
@@ -147,6 +157,33 @@ def test_local_data_counts_by_its_size():
     assert run(main)[0] == pytest.approx((0.125, 8))
 
 
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("strategy", ["ddp", "local_sgd:period=1"])
+def test_a_summed_loss_with_unequal_shares_equals_the_unmodified_script(strategy, accumulate):
+    def main(ctx):
+        return summed_loop(partial(gt.attach, strategy), accumulate=accumulate, max_share=[3, 9][ctx.rank])
+
+    for result in run(main):
+        torch.testing.assert_close(result, summed_loop(Unattached, accumulate=accumulate))
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_local_updates_treat_a_sum_as_the_mean_times_the_global_batch_size(local):
+    def main(ctx, reduction):
+        model, optimizer, job = start("local_sgd:period=3")
+        loader = DataLoader(INPUTS[:35] if local and ctx.rank else INPUTS[:56], 7)
+        for inputs in job.shard(loader, local=local, loss_reduction=reduction):
+            losses = model(inputs).square().mean(1) / 10
+            loss = losses.sum() if reduction == "sum" else 7 * losses.mean()
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+        job.finish()
+        return flat_weights(model)
+
+    torch.testing.assert_close(run(partial(main, reduction="sum")), run(partial(main, reduction="mean")))
+
+
 def test_an_optimizer_that_is_not_attached_is_an_error():
     def main(ctx):
         model = nn.Linear(4, 1)
@@ -166,6 +203,12 @@ def test_an_optimizer_that_is_not_attached_is_an_error():
         (lambda job: list(job.shard(DataLoader(DATASET, 8))), "num_microbatches"),
         (lambda job: list(job.shard(DataLoader(DATASET, sampler=[job.ctx.rank]))), "different batches"),
         (lambda job: job.epochs(1), "job.shard"),
+        (lambda job: job.shard(DataLoader(DATASET, 8), loss_reduction="none"), "got 'none'"),
+        (lambda job: job.steps(1, loss_reduction="sum"), "batch_size"),
+        (
+            lambda job: [job.set_loss_denominator(3) for _ in job.steps(1, batch_size=4, loss_reduction="sum")],
+            "no denominator",
+        ),
     ],
 )
 def test_data_that_cannot_be_divided_is_refused(misuse, message):
