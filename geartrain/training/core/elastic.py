@@ -18,17 +18,19 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.options import Option
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.membership import Members, Membership, SharedState
+
+if TYPE_CHECKING:
+    from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 
 _Measured = TypeVar("_Measured")
 
@@ -85,6 +87,8 @@ class ElasticLoop:
 
     def report(self) -> Report:
         """Return this worker's part of the acknowledgement of a strategy's round. It is called for every attempt."""
+        from geartrain.common.job_record import Report  # a fixed cluster never needs this module
+
         return Report()
 
     def on_commit(self, record: JobRecord) -> None:
