@@ -238,11 +238,12 @@ class GeartrainStrategy(DDPStrategy):
             self._finish()
 
     def _finish(self) -> None:
-        """Detach the strategy. A node that has left its job first saves a checkpoint."""
+        """Detach the strategy. A node that has left its job, or does so in the last rounds, saves a checkpoint."""
         job = self._loop.job
-        if job is not None and job.ctx.elastic is not None and job.ctx.elastic.has_left:
+        if job is not None and isinstance(job.driver, ElasticStepDriver):
             trainer = self.lightning_module.trainer
-            trainer.save_checkpoint(Path(trainer.default_root_dir, LEFT_JOB_CHECKPOINT))
+            path = Path(trainer.default_root_dir, LEFT_JOB_CHECKPOINT)
+            job.driver.save_after_leaving = lambda: trainer.save_checkpoint(path)
         try:
             self._loop.detach_strategy()
         finally:

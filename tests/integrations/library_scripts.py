@@ -162,7 +162,7 @@ class Adversarial(Supervised):
         return [torch.optim.Adam(module.parameters(), 0.01) for module in (self.layers, self.critic)]
 
 
-def lightning_trainer(node, kind="rows", resume=False):
+def lightning_trainer(node, kind="rows", resume=False, strategy="ddp"):
     module = Adversarial(node) if kind == "gan" else Supervised(node)
     batch_size, accumulation = (15, 1) if kind == "gan" else batch_and_accumulation(node)
     loader = DataLoader(range(ROWS), batch_size, shuffle=True, generator=torch.Generator().manual_seed(0))
@@ -170,7 +170,7 @@ def lightning_trainer(node, kind="rows", resume=False):
         loader = DataLoader(Stream(range(ROWS)), batch_size)
     trainer = lightning.Trainer(
         accelerator="cpu",
-        strategy=GeartrainStrategy("ddp") if node else "auto",
+        strategy=GeartrainStrategy(strategy) if node else "auto",
         max_epochs=4,
         accumulate_grad_batches=accumulation,
         enable_model_summary=False,

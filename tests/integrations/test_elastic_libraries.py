@@ -103,6 +103,22 @@ def test_a_node_saves_after_sigterm_and_resumes(name, job_server, tmp_path):
     torch.testing.assert_close(node.result, single_process(name, job_server, tmp_path))
 
 
+@pytest.mark.parametrize("strategy", ["ddp", slow("diloco:period=3,delay=1")])
+def test_lightning_saves_if_it_loses_the_job_in_the_last_round(strategy, job_server, tmp_path):
+    def script(node):
+        def on_batch(job, rows):
+            elastic = job.ctx.elastic
+            elastic._commit_final_model = lambda: elastic._leave_job("the server is gone")
+
+        node.on_batch = on_batch
+        call("lightning_trainer", node, strategy=strategy)
+
+    [node] = run_nodes(script, job_server, tmp_path, count=1, may_fail=True)
+    assert node.error.endswith("the server is gone\n")
+    assert torch.load(tmp_path / "node-0/left-job.ckpt")["epoch"] == 4
+    assert (tmp_path / "node-0/left-job.ckpt.geartrain").is_dir()
+
+
 @pytest.mark.slow
 def test_a_trainer_with_two_workers_joins(job_server, tmp_path):
     expected = single_process("hf_trainer", job_server, tmp_path, kind="tokens")

@@ -117,6 +117,7 @@ class Channel:
         self.size = len(addresses)
         self.nodes = list(nodes)
         self.error: str | None = None
+        self.is_error_local = False  # whether this worker has caused it
         self._transfers = transfers
         self._wire_id = wire_id(name)
         self._members = [wire_id(address) for address in addresses]
@@ -162,9 +163,10 @@ class Channel:
                 self._add_chunk(header, payload)
         return message.future
 
-    def abort(self, reason: str) -> None:
+    def abort(self, reason: str, *, is_local: bool = False) -> None:
         """Fail all members' transfers at the next tick. It takes no lock, so a signal handler may call it."""
         if self.error is None:
+            self.is_error_local = is_local
             self.error = reason
 
     def close(self) -> None:
@@ -184,7 +186,8 @@ class Channel:
             message.add(header.size, header.offset, payload)
         except (ValueError, MemoryError) as error:
             rank = self._members.index(header.sender)
-            self.abort(f"rank {rank} of the round sent {header.size} bytes; {error}")
+            reason = f"rank {rank} of the round sent {header.size} bytes; {error}"
+            self.abort(reason, is_local=isinstance(error, MemoryError))
             return
         if message.missing_blocks == 0:
             del self._incoming[key]

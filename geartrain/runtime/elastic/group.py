@@ -77,6 +77,11 @@ class ElasticGroup(PythonProcessGroup):
         """Why the operations fail, or None while the group is usable."""
         return self.channel.error
 
+    @property
+    def is_aborted_externally(self) -> bool:
+        """Whether the operations fail for another reason than an error that one of them has raised on this worker."""
+        return self.channel.error is not None and not self.channel.is_error_local
+
     def abort(self, reason: str = "the round was aborted") -> None:
         """Make all members' operations raise `RuntimeError`. Any thread or signal handler may call it."""
         self.channel.abort(reason)
@@ -311,7 +316,7 @@ class _ElasticWork(dist.Work):
         if error is None:
             outcome.set_result(None)
         else:
-            self.channel.abort(str(error))
+            self.channel.abort(str(error), is_local=True)  # does nothing if an earlier abort has caused the error
             outcome.set_exception(error)
 
 

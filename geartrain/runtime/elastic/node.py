@@ -79,11 +79,12 @@ def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: 
 
 
 class _NodeDecision(Message):
-    """What the first worker tells the others. `record` and `is_exact` describe the state that the node has."""
+    """What the first worker tells the others. `record`, `is_exact` and `is_evicted` describe the node's state."""
 
     action: StepAction | RoundAction | CommitAction | Literal["found", "measure", "leave", "refused"]
     record: JobRecord | None = None
     is_exact: bool = True
+    is_evicted: bool = False
     failure: str | None = None
     uploads: tuple[StateRoute, ...] = ()
     download: StateRoute | None = None
@@ -170,6 +171,7 @@ class JobNode(ElasticNode):
         self.rounds_by_num_nodes = Counter()
         self._has_joined = False
         self._is_exact = True
+        self._is_evicted = False
         self._assignment: Assignment | None = None
         self._is_in_step = False
         self._is_finishing = False
@@ -236,7 +238,7 @@ class JobNode(ElasticNode):
                 try:
                     results.append(measure(members))
                 except RuntimeError:
-                    if exchange.group.error is None:
+                    if not exchange.group.is_aborted_externally:
                         raise
                 has_measured = all(self._workers.share(bool(results)))
                 self._close_exchange(exchange)
@@ -291,9 +293,10 @@ class JobNode(ElasticNode):
         if self._saved:
             saved_record = JobRecord.model_validate_json(self._saved["record"])
             self._is_exact = self._saved["is_exact"]
+            self._is_evicted = self._saved["is_evicted"]
             self._logged_event = max((event.number for event in saved_record.events), default=0)
         node = loop.introduce(self._peers.own.node.replace(shards=shards))
-        self._peers.update(node=node, step=loop.step, is_exact=self._is_exact)
+        self._peers.update(node=node, step=loop.step, is_exact=self._is_exact, is_evicted=self._is_evicted)
         if self._workers.rank == 0:
             self._participant = Participant(
                 self._transport,
@@ -652,7 +655,7 @@ class JobNode(ElasticNode):
 
     def _finish_exchange(self, exchange: WatchedExchange, report: Report | None, *, ends_job: bool = False) -> bool:
         """Return whether the round was committed. `report` is None if the exchange has failed on this worker."""
-        is_own_failure = report is None and exchange.group.error is None
+        is_own_failure = report is None and not exchange.group.is_aborted_externally
         if report is None:
             self._monitor.abort(exchange, "it has raised an error on this node")
         outcomes = self._workers.share([report and report.encode().decode(), is_own_failure])
@@ -671,7 +674,8 @@ class JobNode(ElasticNode):
             self._own_failures += any(is_own for _, is_own in outcomes)
         self._close_exchange(exchange)
         if self._own_failures >= _MAX_OWN_FAILURES:
-            self._leave_job(f"{self._own_failures} exchanges in a row have raised an error on this node")
+            cause = f" ({exchange.group.error})" if exchange.group.channel.is_error_local else ""
+            self._leave_job(f"{self._own_failures} exchanges in a row have raised an error on this node{cause}")
         return is_committed
 
     def _commit(self, report: Report, *, ends_job: bool = False) -> bool:
@@ -710,6 +714,7 @@ class JobNode(ElasticNode):
 
         self.record = decision.record or self.record
         self._is_exact = decision.is_exact
+        self._is_evicted = decision.is_evicted
         if decision.action in ("train", "exchange") and self._workers.rank == 0:
             self._log_changes()
         if decision.action in ("leave", "refused"):
@@ -729,7 +734,9 @@ class JobNode(ElasticNode):
             except (JobLostError, RunError) as error:
                 decision = _NodeDecision(action="leave", failure=f"{error}{self._connection_error()}")
         if self._participant is not None:
-            decision = decision.replace(record=self._participant.record, is_exact=self._peers.own.is_exact)
+            own = self._peers.own
+            record = self._participant.record
+            decision = decision.replace(record=record, is_exact=own.is_exact, is_evicted=own.is_evicted)
         if self._ctx.num_workers == 1:
             return decision, is_leaving
         shared = self._workers.share([decision.encode().decode(), is_leaving])
@@ -771,7 +778,7 @@ class JobNode(ElasticNode):
             return dict(self._saved or {})
         if self._participant is not None:
             self._write_briefly(self._participant.poll_checkpoint)
-        return {"record": self.record.encode().decode(), "is_exact": self._is_exact}
+        return {"record": self.record.encode().decode(), "is_exact": self._is_exact, "is_evicted": self._is_evicted}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._saved = state

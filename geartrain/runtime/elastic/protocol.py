@@ -10,6 +10,7 @@ The job is one `JobRecord`, which any node may replace by compare-and-set. There
                 A node that has caught up while they train becomes a member without a share, and nobody pauses.
     lost store  A node whose state descends from the record's writes its own record back.
     lost state  If no live node has the record's state, the one with its newest ancestor continues from there.
+                That is never an evicted node, nor one that has kept running while another saved a newer checkpoint.
 
 A node calls the `poll_` method for the point that it has reached until it gets a decision. Each call starts from the
 record in the store, so a write whose reply was lost needs no special care.
@@ -134,13 +135,13 @@ class Participant:
         self._waited = 0.0
         self._last_poll = clock()
         if saved is not None:
-            self.adopt(saved, is_exact=peers.own.is_exact)
+            self.adopt(saved, is_exact=peers.own.is_exact, is_evicted=peers.own.is_evicted)
             self._checkpoint_step = peers.own.step
 
-    def adopt(self, record: JobRecord, *, is_exact: bool = True) -> None:
+    def adopt(self, record: JobRecord, *, is_exact: bool = True, is_evicted: bool = False) -> None:
         """Note that this node now has the state of `record`."""
         self.record = record
-        self.peers.update(job_id=record.job_id, state=record.state, is_exact=is_exact)
+        self.peers.update(job_id=record.job_id, state=record.state, is_exact=is_exact, is_evicted=is_evicted)
 
     def _has_state(self, record: JobRecord) -> bool:
         return _has_state(self.peers.own, record)
@@ -452,6 +453,9 @@ class Participant:
     def _restart_job(self, record: JobRecord) -> None:
         """Become the first member, if no live node has a better state."""
         own = self.peers.own
+        if own.is_evicted:
+            self._wait_for("a node that has the job's state, because this one was evicted with its saved weights")
+            return
         waited = self._wait_for(f"a node that has the job's state of step {record.step}")
         if not self.peers.has_discovered_all():
             return
@@ -477,6 +481,8 @@ class Participant:
             return float("inf")
         if own.is_exact and own.step >= record.step:  # no step is lost
             return 0.0
+        if self.has_joined and own.step < min(record.checkpoint_step or 0, record.step):
+            return float("inf")  # it stood by or slept; only a new launch may give up the newer checkpoint
         if not is_blank and own.step >= (record.checkpoint_step or 0):
             return min(SHORT_WAIT_SECONDS, self._timeout / 2)
         return min(LONG_WAIT_SECONDS, self._timeout / 2)
@@ -490,6 +496,8 @@ class Participant:
         if own.step < record.step:
             detail = f"no live node has that state, so steps {own.step + 1} to {record.step} are lost and repeated"
             record = record.with_event("rolled back", own.node, time.time(), detail)
+            if record.checkpoint_step is not None:  # nobody should wait for a checkpoint of the abandoned steps
+                record = record.replace(checkpoint_step=min(record.checkpoint_step, own.step))
         elif not own.is_exact:
             detail = "no live node has that state, so the last round has only this node's samples"
             record = record.with_event("rolled back", own.node, time.time(), detail)
@@ -544,7 +552,8 @@ class Participant:
         if rules.spec_differences(self._spec, stored.spec):
             return False
         if own.job_id == stored.job_id:
-            return own.state.descends_from(stored.state)
+            # An evicted node would undo the rollback to an older checkpoint, again and again.
+            return own.state.descends_from(stored.state) and not self.peers.own.is_evicted
         # A blank node may have found the store empty before this one came back, and have started the job again.
         is_same_training = self.has_joined or (own.server_id == stored.server_id and own.origin == stored.origin)
         return is_same_training and not own.is_finished and own.step > stored.step
@@ -553,7 +562,7 @@ class Participant:
         """Draw the consequences of a record of this node's job."""
         for event in record.events:
             if event.kind == "evicted" and event.node_id == self._id:
-                self.peers.update(is_exact=False)
+                self.peers.update(is_exact=False, is_evicted=True)
                 raise JobLostError(f"it was evicted: {event.detail}")
         if record.failure is not None and self.has_joined:
             raise JobLostError(record.failure)
@@ -577,8 +586,8 @@ class Participant:
     def _refusal(self, record: JobRecord) -> str | None:
         """Return why this node does not belong in the job of `record`, if so."""
         if differences := rules.spec_differences(self._spec, record.spec):
-            lines = "".join(f"\n  {difference}" for difference in differences)
-            return f"the job trains something else:{lines}\n  give all nodes the same task and options"
+            lines = "".join(f"\n  {line}" for line in [*differences, *rules.advice_for(differences)])
+            return f"the job trains something else:{lines}"
 
         own = self.record
         step = self.peers.own.step
@@ -598,6 +607,11 @@ class Participant:
         return None
 
     def _forget_job(self) -> None:
+        if self.peers.own.is_evicted:
+            raise NodeRefusedError(
+                "it was evicted with the weights in its checkpoint, so they cannot start another job\n"
+                "  resume another node, and join without this checkpoint and with a new folder"
+            )
         if self.record is not None:
             self.record = None
             self._checkpoint_step = None
@@ -614,6 +628,7 @@ class Participant:
         if self._checkpoint_step is not None and self.record is not None and self.record.job_id == record.job_id:
             is_longer = (self._spec.steps or 0) > (record.spec.steps or 0)
             has_last_step = record.is_finished and self.peers.own.step >= record.step and not self._has_state(record)
+            has_last_step = has_last_step and not self.peers.own.is_evicted
             is_idle = not any(member.id in self.peers.alive() for member in record.members)
             if not (is_idle and (is_longer or has_last_step) and self._differs_only_in_length(record.spec)):
                 return False
@@ -704,6 +719,8 @@ def _has_state(node: Presence, record: JobRecord) -> bool:
 
 def _claim(node: Presence, record: JobRecord) -> tuple[int, bool, bool, int]:
     """Order the nodes by how well the job can continue from their state: by ancestry first, and by steps last."""
+    if node.is_evicted:
+        return -2, False, False, 0
     if node.state is None:
         return -1, False, False, node.step
     if node.state.descends_from(record.state):  # it is about to restore its record

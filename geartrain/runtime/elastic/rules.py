@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.recipe import Recipe, recipe_differences
@@ -10,11 +11,23 @@ from geartrain.runtime.elastic.review import review_learning_rates, review_repli
 from geartrain.training.shares import Capacity, divide, share_ranges
 
 _SMOOTHING_SECONDS = 10.0
+_DATASET_FIELD = re.compile(r"(length|checksum) of (the dataset|\w+_data)")
 
 
 def spec_differences(own: JobSpec, job: JobSpec) -> list[str]:
     """Return a line for each difference that keeps a node out of the job."""
     return recipe_differences(_compared_fields(own), _compared_fields(job), "here", "in the job")
+
+
+def advice_for(differences: Sequence[str]) -> list[str]:
+    """Return lines that say what to do about the result of `spec_differences`."""
+    names = [difference.partition(":")[0] for difference in differences]
+    advice = ["give all nodes the same task and options"]
+    if any(_DATASET_FIELD.match(name) for name in names):
+        advice.append("seed any random split or shuffle of the data equally on all nodes")
+    if "steps" in names:
+        advice.append("to continue a checkpoint with other options, serve a new folder")
+    return advice
 
 
 def _compared_fields(spec: JobSpec) -> Recipe:

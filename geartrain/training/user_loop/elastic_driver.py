@@ -51,6 +51,7 @@ class ElasticStepDriver(StepDriver):
         max_grad_norm: The loop's clipping, if a library knows it. Nodes must agree on it.
         best_checkpoint: The score of this node's best checkpoint, and a function that loads it. If any nodes set this,
             the job ends with the model of the highest score.
+        save_after_leaving: If a library sets it, `finish` calls it before it raises because the node has left the job.
         job_losses: The mean loss over all nodes, for each round of this node that had a finite one.
         learning_rates: Those of the open round. The nodes compare them.
         has_live_schedules: Whether the schedules come from a loop that has trained, and not straight from a checkpoint.
@@ -62,6 +63,7 @@ class ElasticStepDriver(StepDriver):
         self.node = ctx.elastic
         self.max_grad_norm: float | None = None
         self.best_checkpoint: tuple[float, Callable[[], None]] | None = None
+        self.save_after_leaving: Callable[[], None] | None = None
         self.job_losses: list[float] = []
         self.learning_rates = LearningRateLog()
         self.has_live_schedules = False
@@ -425,6 +427,8 @@ class ElasticStepDriver(StepDriver):
         self.step = self._loop.step
         if self.node.final_step is not None:
             return
+        if self.save_after_leaving is not None:
+            self.save_after_leaving()
         if self.node.failure is not None:
             raise RunError(f"this node has left the job after step {self.step}: {self.node.failure}", step=self.step)
         logger.warning("This node has left the job after step %d, because it received SIGTERM", self.step)

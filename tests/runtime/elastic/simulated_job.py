@@ -29,6 +29,7 @@ class Checkpoint:
     model: tuple[Update, ...]
     record: JobRecord
     is_exact: bool
+    is_evicted: bool
 
 
 class SimulatedJob:
@@ -134,6 +135,7 @@ class SimulatedNode:
         self.messages = []
         self.peers = Peers(self, Member(id=self.id, name=self.id))
         self.peers.update(step=len(self.model), is_exact=checkpoint.is_exact if checkpoint else True)
+        self.peers.update(is_evicted=checkpoint is not None and checkpoint.is_evicted)
         self.protocol = Participant(
             self,
             self.peers,
@@ -299,7 +301,9 @@ class SimulatedNode:
         self.peers.update(step=len(model))
 
     def _save(self):
-        self.checkpoint = Checkpoint(self.model, self.protocol.record, self.peers.own.is_exact)
+        self.checkpoint = Checkpoint(
+            self.model, self.protocol.record, self.peers.own.is_exact, self.peers.own.is_evicted
+        )
         while not self.protocol.poll_checkpoint():
             yield
 

@@ -14,6 +14,7 @@ from torch import nn
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.job_record import JobSpec
 from geartrain.runtime.elastic import node as node_module
+from geartrain.runtime.elastic.group import to_message
 from geartrain.training.core.elastic import ElasticLoop, RepeatStep
 from tests.runtime.elastic.memory import MemoryServer
 
@@ -173,6 +174,34 @@ def test_only_a_node_whose_exchanges_fail_leaves(server):
     assert first.totals() == [expected_total(STEPS)]
     assert second.totals() == [expected_total(3)]
     assert second.node.failure is not None
+
+
+def test_a_node_leaves_after_local_errors_inside_a_collective(server, monkeypatch):
+    broken_threads = []
+    errors = []
+
+    def copy_or_fail(tensor):
+        if threading.current_thread() in broken_threads and len(errors) < 10:
+            errors.append(RuntimeError("out of memory"))
+            raise errors[-1]
+        return to_message(tensor)
+
+    monkeypatch.setattr("geartrain.runtime.elastic.group.to_message", copy_or_fail)
+    first, second = start_pair(server, None, {3: lambda node: broken_threads.append(threading.current_thread())})
+    assert first.totals() == [expected_total(STEPS)]
+    assert second.totals() == [expected_total(3)]
+    assert "out of memory" in second.node.failure
+
+
+def test_an_evicted_node_does_not_continue_the_job_from_its_checkpoint(server):
+    def evict(node):
+        record = server.record.without(node.node.id).with_event("evicted", server.record.members[0], 0.0)
+        assert node.transport.compare_and_set(record.encode(), node.transport.read().revision)
+
+    evicted = SummingNode(server, {3: evict})
+    evicted.totals()
+    with pytest.raises(RunError, match="evicted"):
+        SummingNode(server, checkpoint=evicted.checkpoint, timeout=0.4).totals()
 
 
 def test_a_preempted_node_does_not_wait_for_a_straggler(server, monkeypatch):

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -205,6 +206,80 @@ def test_a_checkpoint_of_an_abandoned_branch_neither_wins_nor_is_overwritten():
     train_to(job, current, 10)
     assert isinstance(late.outcome, NodeRefusedError)
     assert late.checkpoint is newer
+
+
+def evict(job, node):
+    """Return the node's checkpoint, which has corrupt weights."""
+    record = job.record.without(node.id).with_event("evicted", node.peers.own.node, job.now)
+    job.write(record.replace(round_id=job.new_id()).encode(), job.log[-1].revision)
+    job.run_until(lambda: node.outcome is not None)
+    return replace(node.checkpoint, model=("corrupt",) * len(node.model))
+
+
+@pytest.mark.parametrize("lost_writes", [0, WHOLE_STORE])
+def test_the_job_prefers_an_older_checkpoint_to_that_of_an_evicted_node(lost_writes):
+    job = SimulatedJob()
+    healthy = job.start()
+    faulty = job.start()
+    train_to(job, faulty, 8)
+    healthy.kill()
+    checkpoint = evict(job, faulty)
+    job.restart_server(lost_writes)
+    resumed = job.start(checkpoint)
+    job.run(2 * LONG_WAIT_SECONDS)
+    assert not resumed.protocol.has_joined
+    job.start(healthy.checkpoint)
+    train_to(job, resumed, 12)
+    assert resumed.model[:5] == healthy.checkpoint.model
+    assert not resumed.checkpoint.is_evicted
+
+
+def test_the_checkpoint_of_an_evicted_node_starts_no_new_job():
+    job = SimulatedJob()
+    faulty = job.start()
+    train_to(job, faulty, 3)
+    checkpoint = evict(job, faulty)
+    job.restart_server(WHOLE_STORE)
+    resumed = job.start(checkpoint, spec=job.spec.replace(strategy="diloco"))
+    job.run(5)
+    assert isinstance(resumed.outcome, NodeRefusedError)
+
+
+@pytest.mark.parametrize("does_member_return", [True, False])
+def test_a_running_node_with_a_stale_state_waits_for_a_newer_checkpoint(does_member_return):
+    job = SimulatedJob()
+    member = job.start()
+    stale = job.start(timeout=3 * LONG_WAIT_SECONDS)
+    train_to(job, stale, 3)
+    stale.freeze(30)  # as on standby, it is out of the job and keeps its state
+    train_to(job, member, 12)
+    checkpoint = stop(job, member)
+    job.run(2 * LONG_WAIT_SECONDS)
+    assert "rolled back" not in event_kinds(job)
+    if not does_member_return:
+        job.run_until(lambda: isinstance(stale.outcome, JobLostError))
+        checkpoint = stale.checkpoint
+    resumed = job.start(checkpoint)
+    train_to(job, resumed, len(checkpoint.model) + 2)
+    assert resumed.model[: len(checkpoint.model)] == checkpoint.model
+    assert job.record.checkpoint_step <= job.record.step
+
+
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [
+        ({"recipe": {"checksum of the dataset, field 0": "1"}}, ["seed"]),
+        ({"recipe": {"length of train_data": "1"}}, ["seed"]),
+        ({"steps": 7}, ["new folder"]),
+        ({"batch": 7}, []),
+    ],
+)
+def test_the_advice_of_a_refusal_fits_the_difference(changes, advice):
+    job = SimulatedJob()
+    train_to(job, job.start(), 2)
+    stranger = job.start(spec=job.spec.replace(**changes))
+    job.run_until(lambda: stranger.outcome is not None)
+    assert [words for words in ("seed", "new folder") if words in str(stranger.outcome)] == advice
 
 
 @pytest.mark.parametrize("difference", ["lineage", "strategy", "batch", "steps"])
