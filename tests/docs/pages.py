@@ -43,7 +43,7 @@ class Example:
 
     @property
     def words(self) -> list[str]:
-        return shlex.split(self.source, comments=True)
+        return shlex.split(self.source.replace("\\\n", " "), comments=True)
 
 
 def path_of(page: str) -> Path:

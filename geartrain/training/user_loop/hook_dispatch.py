@@ -215,11 +215,10 @@ class HookDispatcher:
         self.scale_gradients(1.0)
         self._in_iteration = False
 
-    def scale_gradients(self, factor: float, *, include_frozen: bool = False) -> None:
+    def scale_gradients(self, factor: float) -> None:
         """Multiply the gradients of the following backward passes by `factor`, before they are accumulated.
 
-        Args:
-            include_frozen: Also those of parameters that are frozen now, which a GAN may unfreeze before backward.
+        This includes parameters that are frozen now, which a GAN may unfreeze before backward.
         """
         while self._scaling_handles:
             self._scaling_handles.pop().remove()
@@ -232,7 +231,7 @@ class HookDispatcher:
         for parameter in self._parameters:
             if parameter.requires_grad:
                 self._scaling_handles.append(parameter.register_hook(scale))
-            elif include_frozen:
+            else:
                 parameter.requires_grad_(True)  # a frozen tensor keeps its hooks, but accepts no new ones
                 self._scaling_handles.append(parameter.register_hook(scale))
                 parameter.requires_grad_(False)

@@ -109,7 +109,7 @@ class ShardedLoader:
         """Yield each micro-batch, and whether it is the last of the epoch."""
         for step in self.steps():
             for index, batch in enumerate(step.batches):
-                self._driver.dispatcher.scale_gradients(step.factors[index], include_frozen=self._is_loss_summed)
+                self._driver.dispatcher.scale_gradients(step.factors[index])
                 yield batch, step.ends_epoch and index == len(step.batches) - 1
 
     def _iterate_for_accelerate(self, prepared: Any) -> Iterator[Any]:

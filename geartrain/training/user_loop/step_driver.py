@@ -214,7 +214,7 @@ class StepDriver:
                 self.rows = list(microbatches[0].samples)
                 if self.plan.loss_reduction == "sum":
                     batch_size = share.batch // num_microbatches
-                    self.dispatcher.scale_gradients(batch_size / len(self.rows), include_frozen=True)
+                    self.dispatcher.scale_gradients(batch_size / len(self.rows))
             ticket = self.num_ended_steps
             yield self.step
             self.end_iteration(ticket, must_step=True)

@@ -42,7 +42,7 @@ def train(strategy, cluster, steps, saved=None, seconds=(0.01, 0.01)):
 def test_on_a_fast_link_the_weights_are_those_of_ddp(caplog):
     found = train(gt.Auto(), FAST, range(6), seconds=(0.01, 0.03))
     assert torch.equal(found[0][0], train(gt.DDP(), FAST, range(6))[0][0])
-    assert caplog.text.count("batch_weight") == 1  # the hosts are unequal
+    assert caplog.text.count("`job.shard`") == 1  # the hosts are unequal
 
 
 def test_on_a_slow_link_all_choose_alike_and_a_resumed_loop_keeps_that(caplog):
