@@ -42,14 +42,14 @@ def train(strategy, cluster, steps, saved=None, seconds=(0.01, 0.01)):
 def test_on_a_fast_link_the_weights_are_those_of_ddp(caplog):
     found = train(gt.Auto(), FAST, range(6), seconds=(0.01, 0.03))
     assert torch.equal(found[0][0], train(gt.DDP(), FAST, range(6))[0][0])
-    assert caplog.text.count("`job.shard`") == 1  # the hosts are unequal
+    assert caplog.text.count("`job.shard`") == 1  # the nodes are unequal
 
 
 def test_on_a_slow_link_all_choose_alike_and_a_resumed_loop_keeps_that(caplog):
     first, second = train(gt.Auto(), SLOW, range(8))
     assert first[1] == second[1] and first[1].effect == "local"
     assert torch.equal(first[0], second[0])
-    assert caplog.text.count("Chose") == 1 and "batch_weight" not in caplog.text
+    assert caplog.text.count("Chose") == 1 and "`job.shard`" not in caplog.text
 
     resumed, _ = train(gt.Auto(), FAST, range(6, 8), saved=(first, second))
     assert resumed[1] == first[1]
