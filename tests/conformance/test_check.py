@@ -15,7 +15,7 @@ from geartrain.simulator.descriptions import describes
 from geartrain.simulator.prediction.simulated_cost import NON_PERIODIC_TRAFFIC_WARNING
 from geartrain.training.strategy_api import StepHooks, Strategy
 from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.conformance.core_claims import LocalSGDClaims
+from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 from tests.training.task.parts import INPUTS, LABELS, make_task, network
 
 

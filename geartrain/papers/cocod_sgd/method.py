@@ -10,7 +10,7 @@ from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count
 from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.core_claims import LocalSGDClaims
+from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

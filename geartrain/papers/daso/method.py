@@ -41,7 +41,7 @@ from geartrain.training.core.strategy import Paper
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.strategy_api import Context, GradientSyncHooks, NoOpHooks, StepHooks, TrainingLoop
 from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.core_claims import LocalSGDClaims
+from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -34,7 +34,7 @@ from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
 from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.core_claims import LocalSGDClaims
+from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

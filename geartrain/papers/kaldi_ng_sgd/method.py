@@ -18,7 +18,7 @@ from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Positive
 from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
 from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.core_claims import LocalSGDClaims
+from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""The claims of the training library's strategies, registered in `tuning/entry_points.toml`."""
+"""The claims of the library's strategies that load without PyTorch, registered in `tuning/entry_points.toml`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,7 @@ from geartrain.comm.exchange_options import AllReduceAlgorithm
 from geartrain.strategies.compressed.gtop_k import GTopK
 from geartrain.strategies.compressed.top_k import TopK
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.data_parallel.peer_to_peer import PeerToPeer
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.strategies.local.diloco import DiLoCo
-from geartrain.strategies.local.fedavg import FedAvg
-from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.strategies.local.sparta import SPARTA
-from geartrain.strategies.local.streaming_diloco import StreamingDiLoCo
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.hsdp import HSDP
 from geartrain.strategies.model_parallel.megatron import Megatron
@@ -23,7 +16,6 @@ from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Paralle
 from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.strategies.model_parallel.tensor_parallel import TensorParallel
 from geartrain.strategies.model_parallel.zero import ZeRO1, ZeRO2, ZeRO3
-from geartrain.strategies.servers.async_sgd import AsyncSGD
 from geartrain.strategies.servers.parameter_server import ParameterServer
 from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
 from geartrain.tuning.conformance.claims import Claims, Equivalence
@@ -45,9 +37,8 @@ class DDPClaims(Claims):
         return not self.strategy.delay
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        if (
-            self.strategy.effect != "exact"
-        ):  # Special cases without the codec, aggregator or delay would say nothing about them.
+        # Special cases without the codec, aggregator or delay would say nothing about them.
+        if self.strategy.effect != "exact":
             return ()
         algorithms: list[AllReduceAlgorithm] = ["ring", "halving_doubling", "tree", "hierarchical"]
         return (
@@ -83,84 +74,6 @@ class TopKClaims(DDPPresetClaims):
             Equivalence(TopK(density=1.0), "equals", DDP()),
             Equivalence(TopK(density=1.0, error_feedback=False, bucket_size=64, overlap=False), "equals", DDP()),
         )
-
-
-class PeerToPeerClaims(Claims):
-    """The results that `peer_to_peer` must reproduce."""
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(PeerToPeer(), "equals", DDP()),
-            Equivalence(PeerToPeer(kind="broadcast"), "equals", DDP()),
-            Equivalence(PeerToPeer(sends="all_at_once"), "equals", DDP()),
-            Equivalence(PeerToPeer(kind="broadcast", sends="all_at_once"), "equals", DDP()),
-            Equivalence(PeerToPeer(kind="broadcast"), "equals", Single(), num_workers=1),
-        )
-
-
-class DPSGDClaims(Claims):
-    """The results that `dpsgd` must reproduce."""
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        uniform = DPSGD(graph="uniform", order="adapt_then_combine")
-        return (
-            Equivalence(uniform, "close", DDP(), needs_linear_optimizer=True),
-            Equivalence(DPSGD(graph="uniform"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(graph="random_ring"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(graph="exponential"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(graph="0-1"), "equals", DPSGD(), num_workers=2),
-            Equivalence(DPSGD(codec="random_k", density=1.0), "equals", DPSGD()),
-        )
-
-
-class LocalSGDClaims(Claims):
-    """The results that `local_sgd` must reproduce."""
-
-    strategy: LocalSGD
-
-    @property
-    def matches_single_process(self) -> bool:
-        return self.strategy.is_plain_on_one_worker
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(LocalSGD(period=1), "close", DDP(), needs_linear_optimizer=True),
-            Equivalence(LocalSGD(warmup=10**9), "equals", DDP()),
-            Equivalence(LocalSGD(weights="equal"), "equals", LocalSGD()),
-            Equivalence(LocalSGD(exchange="ring"), "equals", LocalSGD()),
-        )
-
-
-class DiLoCoClaims(LocalSGDClaims):
-    """The results that `diloco` must reproduce."""
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (
-            Equivalence(DiLoCo(period=4, outer_lr=1.0, outer_momentum=0.0), "equals", LocalSGD()),
-            Equivalence(DiLoCo(warmup=10**9), "equals", DDP()),
-        )
-
-
-class FedAvgClaims(LocalSGDClaims):
-    """The results that `fedavg` must reproduce."""
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(FedAvg(), "equals", LocalSGD()),)
-
-
-class SPARTAClaims(LocalSGDClaims):
-    """The results that `sparta` must reproduce."""
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(SPARTA(density=1.0), "equals", LocalSGD(period=1)),)
-
-
-class StreamingDiLoCoClaims(DiLoCoClaims):
-    """The results that `streaming_diloco` must reproduce."""
-
-    def equivalences(self) -> Sequence[Equivalence]:
-        whole = StreamingDiLoCo(period=3, fragments=1, delay=0, local_weight=0.0)
-        return (Equivalence(whole, "equals", DiLoCo(period=3)),)
 
 
 class LayoutClaims(Claims):
@@ -259,27 +172,6 @@ class ZeRO3Claims(FSDPClaims):
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(ZeRO3(num_microbatches=2), "close", DDP()),)
-
-
-class AsyncLocalClaims(Claims):
-    """The results that `AsyncLocalStrategy` must reproduce."""
-
-    matches_single_process = False
-
-
-class AsyncSGDClaims(Claims):
-    """The results that `async_sgd` must reproduce."""
-
-    def equivalences(self) -> tuple[Equivalence, ...]:
-        return (
-            Equivalence(AsyncSGD(grads_per_update=None), "equals", DDP()),
-            Equivalence(
-                AsyncSGD(grads_per_update=2, max_staleness=0, lr_schedule="per_update"),
-                "equals",
-                DDP(),
-                num_workers=2,
-            ),
-        )
 
 
 class SyncServerClaims(Claims):
