@@ -282,4 +282,4 @@ def test_loss_decreases_on_real_processes():
     training = Trainer(strategy=strategy, task=Digits(), steps=60, batch=64)
     record = RealEngineAdapter(RealEngine()).run(training, cluster(), workers=2)
     first, second = record.results[:2]
-    assert first.quality.losses[-1] < first.losses[0] and len(second.losses) == 60
+    assert first.losses[-1] < first.losses[0] and len(second.losses) == 60
