@@ -86,14 +86,14 @@ def test_sharded_evaluation_equals_a_plain_one(strategy, workers, num_samples):
     else:
         assert batches_by_thread.total() == num_batches
         assert max(loaded_weights) <= 4 < 2 * NUM_BLOCKS
-    assert result.metrics == pytest.approx(evaluate_metrics(task, result.model), rel=1e-6)
+    assert result.quality.metrics == pytest.approx(evaluate_metrics(task, result.model), rel=1e-6)
 
 
 @pytest.mark.extended
 def test_all_ranks_evaluate_with_the_buffers_of_the_saved_model():
     task = make_task(13, with_batch_norm=True)
     result = train(task, "fsdp", 2)
-    assert result.metrics == pytest.approx(evaluate_metrics(task, result.model), rel=1e-6)
+    assert result.quality.metrics == pytest.approx(evaluate_metrics(task, result.model), rel=1e-6)
 
 
 @pytest.mark.extended
@@ -101,5 +101,7 @@ def test_diverged_replicas_are_evaluated_as_their_mean(tmp_path):
     strategy = gt.Parallel(dp_shard=2, replicate=gt.LocalSGD(period=5))
     task = make_task(13)
     result = train(task, strategy, 4, out=tmp_path, evaluate_every=2, keep_best="size")
-    assert result.evaluations[2] == pytest.approx(evaluate_metrics(task, result.best_model), rel=1e-6)
-    assert result.evaluations[2] == pytest.approx(result.metrics, rel=1e-6)  # the last round takes that mean
+    assert result.quality.evaluations[2] == pytest.approx(evaluate_metrics(task, result.best_model), rel=1e-6)
+    assert result.quality.evaluations[2] == pytest.approx(
+        result.quality.metrics, rel=1e-6
+    )  # the last round takes that mean
