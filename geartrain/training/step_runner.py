@@ -111,7 +111,7 @@ class StepRunner:
             result = replace(result, values=checked_metrics(result.values))
         loss = result.deferred_loss or result.loss
         if self._ctx.elastic is not None and loss is not None and not math.isfinite(float(loss)):
-            # The job rejects this contribution and goes on, so the step counts as one without samples.
+            # The job rejects this contribution and continues, so the step counts as one without samples.
             result = replace(result, loss=None, deferred_loss=None, samples=0, items=None)
             loss = None
         values: dict[str, Any] = {"loss": loss, "samples": result.samples}
