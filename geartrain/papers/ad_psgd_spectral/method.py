@@ -46,7 +46,6 @@ from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS, averag
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, shard_layout
 from geartrain.common.compute_accounting import copy_or_simulate_copy
 from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
-    NO_PARTNERS,
     ActiveAverager,
     PairwiseModelAverager,
     PassiveAverager,
@@ -89,9 +88,6 @@ class ADPSGD(AccumulationOptions, Strategy):
             ranks away, so that each of n workers has about 2 log2 n partners and models agree quickly.
         averages_per_step: largest number of averages per gradient of an active worker; none: it averages continuously,
             as in the paper. A limit saves bandwidth.
-        steps_per_average: largest number of gradients between two averages of a worker, which then waits; none: it
-            never waits, as in the paper. Set a limit if an average takes longer than several gradients, because models
-            drift apart otherwise.
         hierarchical: the workers of a node sum their gradients and act as one.
 
     Costs: an exchange sends the model, S bytes, in one message in each direction. The number of exchanges depends on
@@ -100,7 +96,6 @@ class ADPSGD(AccumulationOptions, Strategy):
 
         gradients per second   1/(t_grad + t_apply) per worker, independent of the others
         exchanges per second   1/(2 alpha + 2 S/B) per active worker, in parallel
-        steps_per_average = k  a step takes max(t_grad + t_apply, (2 alpha + 2 S/B)/k), more if partners are busy
 
     Here alpha is the latency of a message, B the link bandwidth, t_grad the time of forward and backward, and t_apply
     the time of an update.
@@ -129,7 +124,6 @@ class ADPSGD(AccumulationOptions, Strategy):
 
     graph: gossip_graphs.PairwiseGossipGraphName = "random"
     averages_per_step: Count | None = None
-    steps_per_average: Count | None = None
     hierarchical: bool = False
 
     @property
@@ -168,10 +162,7 @@ class ADPSGDCostModel(CostModel):
         compute_seconds = mean_by_share(busy_seconds, shares)
         step = compute_seconds + intra_node_seconds
         exchange_seconds = exchange_time(placement, leaders, workload.gradient_bytes, strategy.graph)
-        min_step_time = 0.0
-        if strategy.steps_per_average is not None:
-            min_step_time = exchange_seconds / strategy.steps_per_average
-        exchanges_by_leader = self._model_exchanges_per_step(leaders, max(step, min_step_time), exchange_seconds)
+        exchanges_by_leader = self._model_exchanges_per_step(leaders, step, exchange_seconds)
         for leader, exchanges in exchanges_by_leader.items():
             sent[leader] += Traffic(nbytes=exchanges * workload.gradient_bytes, messages=exchanges)
         mixing_matrix = gossip_graphs.expected_pairwise_mixing_matrix(strategy.graph, len(leaders))
@@ -179,7 +170,6 @@ class ADPSGDCostModel(CostModel):
         return Cost(
             compute=compute_seconds,
             exposed_communication=intra_node_seconds,
-            wait=max(0.0, min_step_time - step),
             hidden_communication=min(exchange_seconds, step),
             sent=tuple(sent),
             memory=cost_terms.worker_memory(
@@ -187,7 +177,7 @@ class ADPSGDCostModel(CostModel):
             ),
             notes=(
                 f"an exchange sends exactly {workload.gradient_bytes} bytes each way; "
-                "the exchanges per step and the time waited for them are estimated without contention for a peer",
+                "the exchanges per step are estimated without contention for a peer",
                 f"spectral gap {gap:.4g} for {len(leaders)} replica group(s) on {strategy.graph} (mean mixing matrix): "
                 f"an exchange leaves at most {1 - gap:.4g} of the squared consensus distance on average",
             ),
@@ -238,29 +228,21 @@ class ADPSGDWorker(Worker):
         self._shared = SharedModel(ctx, self._snapshot.clone())
         shards = {0: (self._shared.flat, self._buckets.flat_buffers[0])}
         self._update = FlatShardOptimizer(task, self.model, layout, shards, "model")
-        self._steps_since_average = 0
-        self._step_limit = strategy.steps_per_average
         self._averager = self._make_averager()
 
     def _make_averager(self) -> PairwiseModelAverager | None:
         replica_group = self._replica_group
         ctx = self._ctx
-        # All ranks create the groups together, so this comes before any of them returns.
+        # All ranks create the group together, so this comes before any of them returns.
         group = ctx.group(replica_group.leader_ranks)  # reserved for the background task
-        liveness_group = None
-        if self._step_limit is not None:  # a worker that may wait for its peers must learn when they are gone
-            liveness_group = ctx.group(replica_group.leader_ranks)
         if group is None or replica_group.count == 1:
             return None
         partners = gossip_graphs.bipartite_gossip_peers(self._strategy.graph, replica_group.count)
         own_partners = partners[replica_group.index]
         if own_partners:
-            notify = self._step_limit is not None
-            return ActiveAverager(
-                ctx, self._shared, group, notify=notify, partners=own_partners, index=replica_group.index
-            )
+            return ActiveAverager(ctx, self._shared, group, partners=own_partners, index=replica_group.index)
         requesters = gossip_graphs.out_neighbors(partners)[replica_group.index]
-        return PassiveAverager(ctx, self._shared, group, liveness_group=liveness_group, requesters=requesters)
+        return PassiveAverager(ctx, self._shared, group, requesters=requesters)
 
     @property
     def replica_weight(self) -> float:
@@ -283,7 +265,6 @@ class ADPSGDWorker(Worker):
         loss = self._backward.backward_into_buckets(self._buckets, batch)
         self._replica_group.all_reduce(self._buckets.flat_buffers)
         if self._replica_group.is_leader:
-            self._wait_if_averaging_overdue()
             with self._shared.locked() as flat:
                 self._update.clip_and_step()
                 copy_or_simulate_copy(self._snapshot, flat)
@@ -292,35 +273,11 @@ class ADPSGDWorker(Worker):
         mean_loss = None if self._ctx.uses_meta_tensors else loss.mean.item()
         return StepResult(mean_loss, batch.num_samples, items=loss.items)
 
-    def _wait_if_averaging_overdue(self) -> None:
-        """Wait for a model average with a peer if `steps_per_average` steps have passed without one.
-
-        Does not wait if all peers have failed.
-        """
-        if self._step_limit is None or self._averager is None:
-            return
-        self._poll_completed_model_averages()
-        while self._step_limit is not None and self._steps_since_average >= self._step_limit:
-            self._on_model_averaged(self._averager.averaged.get())
-        self._steps_since_average += 1
-
-    def _poll_completed_model_averages(self) -> None:
-        """Check, without blocking, whether the background task has averaged the model with a peer."""
-        while self._averager is not None and self._step_limit is not None and self._averager.averaged.ready():
-            self._on_model_averaged(self._averager.averaged.get())
-
-    def _on_model_averaged(self, item: str | None) -> None:
-        self._steps_since_average = 0
-        if item == NO_PARTNERS:
-            self._step_limit = None
-
     def pause(self) -> None:
-        """Let background model averaging run without limit while training is paused, if a peer may wait for it."""
+        """Stop unlimited background model averaging while training on real processes is paused."""
         if self._averager is None:
             return
-        if self._step_limit is not None:
-            self._averager.set_max_model_exchanges(inf)
-        elif self._strategy.averages_per_step is None and not self._ctx.control_plane.has_virtual_clock:
+        if self._strategy.averages_per_step is None and not self._ctx.control_plane.has_virtual_clock:
             # A watchdog would take endless exchanges for progress, while this worker waits for one that hangs.
             self._averager.set_max_model_exchanges(0)
 
@@ -330,15 +287,8 @@ class ADPSGDWorker(Worker):
         device = self._ctx.device
         if self._averager is None or leaders is None:
             return (0,)
-        # `find_survivors` is a barrier. A worker that is still training may need an average to finish its step, so
-        # averaging continues until all have arrived, and only then is paused.
-        if self._strategy.steps_per_average is not None:
-            self.pause()
-            find_survivors(leaders, device)
         self._averager.pause()
-        alive = find_survivors(leaders, device)
-        self._poll_completed_model_averages()
-        return alive
+        return find_survivors(leaders, device)  # a barrier
 
     def state_dict(self) -> dict[str, Any]:
         self._pause_averaging_on_all_workers()
@@ -352,7 +302,6 @@ class ADPSGDWorker(Worker):
             "shared": self._shared.flat,
             "update": self._update.state_dict(),
             "exchanges": num_exchanges,
-            "steps_since_average": self._steps_since_average,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -360,7 +309,6 @@ class ADPSGDWorker(Worker):
         self._backward.load_state_dict(state["backward"])
         self._shared.flat.copy_(state["shared"])
         self._update.load_state_dict(state["update"])
-        self._steps_since_average = state["steps_since_average"]
         if self._averager is not None:
             self._averager.count = state["exchanges"]
 

@@ -26,11 +26,8 @@ from geartrain.training.strategy_api import Context
 
 _REQUEST_TAG = 1
 _REPLY_TAG = 2
-_LIVENESS_TAG = 3
 _STOP_COMMAND = "stop"
 _PAUSE_COMMAND = "pause"
-NO_PARTNERS = "alone"
-"""Message from the model-averaging task to the training loop, saying that all its peers are gone."""
 
 
 class SharedModel:
@@ -60,19 +57,15 @@ class PairwiseModelAverager(ABC):
 
     Attributes:
         count: Number of exchanges started.
-        averaged: Queue that receives an item per completed exchange, and `NO_PARTNERS` once all partners are gone.
-            Filled only if `notify` is set.
     """
 
-    def __init__(self, ctx: Context, shared: SharedModel, group: dist.ProcessGroup, *, notify: bool) -> None:
+    def __init__(self, ctx: Context, shared: SharedModel, group: dist.ProcessGroup) -> None:
         self._ctx = ctx
         self._shared = shared
         self._group = group
-        self._should_notify = notify
         self._send_buffer = torch.empty_like(shared.flat)
         self._recv_buffer = torch.empty_like(shared.flat)
         self._background_task: BackgroundTask | None = None
-        self.averaged = ctx.queue()
         self.count = 0
 
     @abstractmethod
@@ -91,10 +84,6 @@ class PairwiseModelAverager(ABC):
         if self._background_task is None:
             self._background_task = self._ctx.spawn(loop, "averaging", daemon=True)
 
-    def _notify_training_loop(self, item: str | None = None) -> None:
-        if self._should_notify:
-            self.averaged.put(item)
-
 
 class PassiveAverager(PairwiseModelAverager):
     """Replies to averaging requests from any worker until the rank exits."""
@@ -105,16 +94,12 @@ class PassiveAverager(PairwiseModelAverager):
         shared: SharedModel,
         group: dist.ProcessGroup,
         *,
-        liveness_group: dist.ProcessGroup | None,
         requesters: Sequence[int],
     ) -> None:
-        super().__init__(ctx, shared, group, notify=liveness_group is not None)
-        self._liveness_group = liveness_group
+        super().__init__(ctx, shared, group)
         self._requesters = requesters
 
     def set_max_model_exchanges(self, exchanges: float) -> None:
-        if self._background_task is None and self._liveness_group is not None:
-            self._ctx.spawn(self._watch_for_dead_peers, "watching", daemon=True)
         self._ensure_background_task_started(self._averaging_loop)
 
     def pause(self) -> None:
@@ -148,20 +133,6 @@ class PassiveAverager(PairwiseModelAverager):
             flat.add_(recv_buffer.sub_(send_buffer), alpha=0.5)
         with suppress(*CONNECTION_ERRORS):  # the requester may have died; its model is already merged
             wait_all(post_send(send_buffer, source, self._group, _REPLY_TAG))
-        self._notify_training_loop()
-
-    def _watch_for_dead_peers(self) -> None:
-        """Block until all peers that may request a model average have exited, so that training stops waiting.
-
-        It receives on a process group on which nothing is ever sent, so a receive ends only when the connection fails.
-        """
-        assert self._liveness_group is not None
-        for requester in self._requesters:
-            with suppress(*CONNECTION_ERRORS):
-                wait_all(
-                    post_recv(torch.empty(1, device=self._ctx.device), requester, self._liveness_group, _LIVENESS_TAG)
-                )
-        self._notify_training_loop(NO_PARTNERS)
 
 
 class ActiveAverager(PairwiseModelAverager):
@@ -176,11 +147,10 @@ class ActiveAverager(PairwiseModelAverager):
         shared: SharedModel,
         group: dist.ProcessGroup,
         *,
-        notify: bool,
         partners: Sequence[int],
         index: int,
     ) -> None:
-        super().__init__(ctx, shared, group, notify=notify)
+        super().__init__(ctx, shared, group)
         self._partners = list(partners)
         self._index = index
         self._idle = True
@@ -233,10 +203,7 @@ class ActiveAverager(PairwiseModelAverager):
             wait_all([*request, *reply])
         except CONNECTION_ERRORS:
             self._partners.remove(partner)
-            if not self._partners:
-                self._notify_training_loop(NO_PARTNERS)
             return
         with self._shared.locked() as flat:
             flat.add_(self._recv_buffer.sub_(self._send_buffer), alpha=0.5)
         self._ctx.trace.count("exchanges", 1)
-        self._notify_training_loop()

@@ -3,7 +3,7 @@
 VARIANTS = {
     "adpsgd": [
         "adpsgd",
-        "adpsgd:graph=ring,averages_per_step=1,steps_per_average=1",
+        "adpsgd:graph=ring,averages_per_step=1",
         "adpsgd:hierarchical=true",
     ],
 }

@@ -147,9 +147,7 @@ def test_step_matches_mixing_matrix(graph):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "text", ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:steps_per_average=1"]
-)
+@pytest.mark.parametrize("text", ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential"])
 @pytest.mark.parametrize("workers", [2, 5, 6])
 def test_exchanges_of_pairs_keep_the_sum_of_the_models(text, workers):
     """Also when gradients come in between: on small integers nothing is rounded, so the sum is exact."""
@@ -232,7 +230,7 @@ def slow(node, **override):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "text",
-    ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:steps_per_average=1,averages_per_step=1"],
+    ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:averages_per_step=1"],
 )
 @pytest.mark.parametrize("workers", [2, 3, 6, 7])
 def test_random_delays_do_not_deadlock(text, workers):
@@ -379,12 +377,12 @@ def test_exchange_time_matches_formula_and_simulation():
     workload = task_workload(Digits())
     nbytes = workload.gradient_bytes
     assert exchange_time(placement, [0, 1], nbytes) == pytest.approx(2 * 50e-6 + 2 * nbytes / 1.25e9)
-    record = SIMULATED.run(
-        StepRunner(ADPSGD(steps_per_average=1, averages_per_step=1), Digits(), 6, 8), CLUSTER, workers=2
-    )
-    step_records = record.logs[0].steps
-    estimate = exchange_time(placement, [0, 1], nbytes)
-    assert (step_records[-1].end - step_records[1].end) / 4 == pytest.approx(estimate, rel=1e-6)
+    main = StepRunner(ADPSGD(), Digits(), 6, 8)
+    record = SimulatedEngine(ConstantCompute(20e-6)).run(main, CLUSTER, workers=2)
+    ops = record.logs[0].ops
+    starts = [op.posted for op in ops if op.task_name == "averaging" and op.kind == "send"]
+    # Each side copies, subtracts and adds once per exchange.
+    assert min(np.diff(starts)) == pytest.approx(exchange_time(placement, [0, 1], nbytes) + 6 * 20e-6, rel=1e-6)
 
 
 def test_exchange_time_is_averaged_over_pairs():
@@ -469,7 +467,7 @@ def test_hierarchical_traffic_matches_cost_model(graph):
 # Remaining conformance checks
 
 
-@pytest.mark.parametrize("text", ["dpsgd", "dpsgd:graph=uniform", "adpsgd", "adpsgd:steps_per_average=1"])
+@pytest.mark.parametrize("text", ["dpsgd", "dpsgd:graph=uniform", "adpsgd"])
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_unused_frozen_and_tied_parameters(text, workers):
     """The gradients of this task do not depend on the model, so the mean of all models is that of one process."""
@@ -478,9 +476,7 @@ def test_unused_frozen_and_tied_parameters(text, workers):
         torch.testing.assert_close(result["weights"], plain_loop(IntegerGradTask(awkward=True), steps=4, batch=8))
 
 
-@pytest.mark.parametrize(
-    "text", ["dpsgd", "dpsgd:graph=uniform,hierarchical=true", "adpsgd", "adpsgd:steps_per_average=1"]
-)
+@pytest.mark.parametrize("text", ["dpsgd", "dpsgd:graph=uniform,hierarchical=true", "adpsgd"])
 def test_nonfinite_loss_raises(text):
     main = Trainer(strategy=parse(text), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6)
     with pytest.raises(NonFiniteLossError) as caught:
@@ -526,7 +522,7 @@ def test_statistics_in_buffers_are_averaged_at_the_end():
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "workers"),
-    [("adpsgd", 2), ("adpsgd", 5), ("adpsgd:graph=ring,steps_per_average=1", 3), ("adpsgd:averages_per_step=1", 5)],
+    [("adpsgd", 2), ("adpsgd", 5), ("adpsgd:graph=ring", 3), ("adpsgd:averages_per_step=1", 5)],
 )
 def test_resume_between_exchanges_is_exact(text, workers, tmp_path):
     """Compute takes time, so each checkpoint catches the background exchange at a different point."""
@@ -585,7 +581,7 @@ class CrashingBatches:
 
 @pytest.mark.extended
 @pytest.mark.multi
-@pytest.mark.parametrize(("text", "victim"), [("adpsgd", 1), ("adpsgd:graph=ring,steps_per_average=1", 0)])
+@pytest.mark.parametrize(("text", "victim"), [("adpsgd", 1), ("adpsgd:graph=ring", 0)])
 def test_a_dead_peer_ends_a_real_run(text, victim):
     main = Trainer(strategy=parse(text), task=CrashingDigits(victims=(victim,)), steps=10_000, batch=64)
     with pytest.raises(RankFailed, match="SIGKILL") as caught:
