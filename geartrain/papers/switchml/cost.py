@@ -29,23 +29,18 @@ class SwitchPath:
     bandwidth: float
 
 
-def aggregation_time(
-    path: SwitchPath, *, num_packets: int, packet_bytes: int, slots: int, burst: int, exponents_ahead: bool
-) -> float:
+def aggregation_time(path: SwitchPath, *, num_packets: int, packet_bytes: int, slots: int, burst: int) -> float:
     """Return the seconds until a worker has received all sums of a tensor.
 
     Args:
         num_packets: Number of data packets, P in the module docstring.
         packet_bytes: Packet size b.
         slots, burst: Window size s and burst size u, in packets.
-        exponents_ahead: Whether exponents are sent one window before their data.
     """
     burst_packets = min(slots, packets_per_burst(num_packets, burst))
     burst_time = path.round_trip + 2 * burst_packets * packet_bytes / path.bandwidth
     link_time = (num_packets - burst_packets) * packet_bytes / path.bandwidth
     rounds, rest = divmod(num_packets - 1, slots)
     window_time = rounds * burst_time + rest // burst_packets * burst_packets * packet_bytes / path.bandwidth
-    exponent_time = 0.0
-    if exponents_ahead:
-        exponent_time = path.round_trip + 2 * burst_packets * HEADER_BYTES / path.bandwidth
+    exponent_time = path.round_trip + 2 * burst_packets * HEADER_BYTES / path.bandwidth
     return exponent_time + burst_time + max(link_time, window_time)

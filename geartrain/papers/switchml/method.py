@@ -11,7 +11,7 @@
 The `protocol` subpackage has the switch (two pools, so that any packet may be lost), the worker's sliding window, and
 quantization (block floating point, with exponents sent one window ahead).
 
-With a power of two as the factor it is `ddp`, up to the rounding to multiples of 1 / f.
+The factor is a power of two, so it is `ddp`, up to the rounding to multiples of 1 / f.
 Differs from the paper:
     - The switch is a program placed at the switch. It has no limit on operations, and it unicasts each result.
     - A factor of block floating point is rounded down to a power of two, so that integers stay exact.
@@ -91,8 +91,6 @@ class SwitchML(CostBasedChoice, AccumulationOptions, Strategy):
         slots: largest number of packets in flight per worker; the switch keeps two pools of this size. In the paper it
             is the bandwidth-delay product / packet size, rounded up to a power of two: 128 at 10 Gbit/s, 512 at 100
             Gbit/s. Fewer are used if the receive buffers are too small for n windows.
-        scale: one scaling factor for all chunks; none: block floating point. A gradient above (2^31 - n) / (n scale)
-            aborts the run. A power of two causes no rounding of its own.
         timeout: seconds without a result before a packet is sent again; 0.01 in the authors' code, 0.001 in the paper.
             On a busy host, a short timeout floods the network.
         packet_loss: probability that a packet is lost, in each direction; drawn from the seed.
@@ -100,8 +98,8 @@ class SwitchML(CostBasedChoice, AccumulationOptions, Strategy):
             as one message: 1 gives the times of single packets, but simulating megabytes then takes much longer.
         bucket_size, overlap: as for `ddp`.
 
-    Costs, per worker and bucket of L values in P = ceil(4 L / payload) packets: P (16 + payload) bytes and, with block
-    floating point, min(slots, P) preceding packets of 16 bytes; the switch sends n times as much. A worker's traffic is
+    Costs, per worker and bucket of L values in P = ceil(4 L / payload) packets: P (16 + payload) bytes and, for the
+    exponents, min(slots, P) preceding packets of 16 bytes; the switch sends n times as much. A worker's traffic is
     independent of n, and these counts are exact without packet loss.
 
         T >= RTT + P b / B; see `geartrain.papers.switchml.cost`.   Ring: 2 (n - 1)/n 4 L/B
@@ -137,7 +135,6 @@ class SwitchML(CostBasedChoice, AccumulationOptions, Strategy):
 
     payload: Annotated[Size, Range(4, _MAX_PAYLOAD_BYTES)] | None = None
     slots: Count = 128
-    scale: Positive | None = None
     timeout: Positive = 0.01
     packet_loss: Annotated[float, Range(0, 0.5)] = 0.0
     burst: Count = 16
@@ -189,7 +186,6 @@ class SwitchML(CostBasedChoice, AccumulationOptions, Strategy):
         return ProtocolConfig(
             slots=self.slots,
             values_per_packet=(self.payload or DEFAULT_PAYLOAD_BYTES) // 4,
-            scale=self.scale,
             timeout=self.timeout,
             packet_loss=self.packet_loss,
             burst=self.burst,
@@ -261,7 +257,7 @@ class SwitchMLCostModel(CostModel):
         """Return how many data packets and exponent-only packets a worker sends for `numel` gradient values."""
         strategy = self.strategy
         chunks = math.ceil(numel / strategy.protocol_config.values_per_packet)
-        return chunks, num_header_only_packets(chunks, strategy.slots, exponents_ahead=strategy.scale is None)
+        return chunks, num_header_only_packets(chunks, strategy.slots)
 
     def _traffic(self, numel: int, num_workers: int) -> Traffic:
         if num_workers == 1:
@@ -297,7 +293,6 @@ class SwitchMLCostModel(CostModel):
             packet_bytes=strategy.protocol_config.packet_size,
             slots=strategy.slots,
             burst=strategy.burst,
-            exponents_ahead=strategy.scale is None,
         )
 
     def _quantization_time(self, numel: int, workload: Workload, placement: Placement, model: ComputeModel) -> float:
@@ -317,7 +312,6 @@ class SwitchMLClaims(Claims):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(SwitchML(scale=2.0**20), "close", DDP(), tolerance=1e-3),
             Equivalence(SwitchML(), "close", DDP(), tolerance=1e-3),
             Equivalence(SwitchML(packet_loss=0.05, slots=4), "close", DDP(), tolerance=1e-3),
         )

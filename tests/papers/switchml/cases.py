@@ -4,7 +4,7 @@ VARIANTS = {
     "switchml": [
         "switchml",
         "switchml:payload=8B,slots=3,burst=2,bucket_size=64B",
-        "switchml:payload=16B,scale=65536.0,slots=2,burst=1,overlap=false",
+        "switchml:payload=16B,slots=2,burst=1,overlap=false",
     ],
 }
 

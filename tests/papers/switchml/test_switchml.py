@@ -34,7 +34,7 @@ CLUSTER = load_cluster("ethernet-10g")
 # the link latency covers a full route, half of which leads to the switch
 B = 1.25e9
 RTT = 50e-6
-CONFIG = ProtocolConfig(slots=64, values_per_packet=256, scale=None, timeout=1e-3, packet_loss=0.0, burst=8)
+CONFIG = ProtocolConfig(slots=64, values_per_packet=256, timeout=1e-3, packet_loss=0.0, burst=8)
 
 
 def simulated(main, workers, seed=0):
@@ -64,14 +64,13 @@ def test_all_workers_get_the_same_bits(dtype):
     torch.testing.assert_close(results[0], main.exact(3)[0], rtol=coarse, atol=coarse)
 
 
-@pytest.mark.parametrize("factor", [None, 2.0**20])
-def test_worker_traffic_is_independent_of_worker_count(factor):
+def test_worker_traffic_is_independent_of_worker_count():
     numel = 10_000
     chunks = -(-numel // CONFIG.values_per_packet)
-    short = num_header_only_packets(chunks, CONFIG.slots, exponents_ahead=factor is None)
+    short = num_header_only_packets(chunks, CONFIG.slots)
     expected_traffic = chunks * CONFIG.packet_size + short * HEADER_BYTES, chunks + short
     for workers in (2, 3, 7):
-        record = simulated(SwitchSumProgram(replace(CONFIG, scale=factor), (numel,)), workers)
+        record = simulated(SwitchSumProgram(CONFIG, (numel,)), workers)
         assert {packets_sent(record, rank) for rank in range(workers)} == {expected_traffic}
         assert packets_sent(record, workers) == (workers * expected_traffic[0], workers * expected_traffic[1])
 
@@ -115,7 +114,6 @@ def test_time_is_flat_in_workers_linear_in_size_and_matches_model():
                 packet_bytes=settings.packet_size,
                 slots=settings.slots,
                 burst=settings.burst,
-                exponents_ahead=True,
             )
             assert seconds(settings, numel, 2) == pytest.approx(predicted, rel=0.02)
     longer = seconds(many, 300_000, 2) - seconds(many, 100_000, 2)
@@ -148,7 +146,7 @@ def test_speedup_over_ring_matches_formula():
 
 @pytest.mark.extended
 def test_matches_single_process_up_to_quantization():
-    for text in ("switchml", "switchml:scale=1048576.0,packet_loss=0.05,slots=4,payload=8B"):
+    for text in ("switchml", "switchml:packet_loss=0.05,slots=4,payload=8B"):
         result = train(SimulatedEngine(), parse(text), CurveFitTask(), 3, steps=20, batch=12)
         for actual, plain in zip(result[0]["weights"], plain_loop(CurveFitTask(), steps=20, batch=12), strict=True):
             torch.testing.assert_close(actual, plain, rtol=2e-3, atol=2e-3)
@@ -180,7 +178,7 @@ def test_cost_notes_report_payload_and_mtu(text, payload):
 
 
 def test_invalid_options_and_clusters_raise():
-    for bad in ("payload=6B", "payload=1MiB", "slots=0", "scale=0.0", "timeout=0.0", "packet_loss=0.6", "burst=0"):
+    for bad in ("payload=6B", "payload=1MiB", "slots=0", "timeout=0.0", "packet_loss=0.6", "burst=0"):
         with pytest.raises(StrategyError):
             parse(f"switchml:{bad}")
     with pytest.raises(StrategyError, match="service"):

@@ -7,20 +7,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from geartrain.common.errors import RunError
 from geartrain.papers.switchml.protocol.packets import sequence_numbers, slots_of_sequence_numbers
 from geartrain.papers.switchml.protocol.quantization import (
     INT32_MAX,
     MIN_EXPONENT,
-    NO_EXPONENT,
     NONFINITE_EXPONENT,
     BlockFloatingPoint,
-    FixedScaleQuantizer,
 )
 from geartrain.papers.switchml.protocol.sliding_window import (
     RetransmissionTimer,
     SlidingWindowSender,
-    num_header_only_packets,
 )
 from geartrain.papers.switchml.protocol.switch import SwitchState
 from tests.papers.switchml.switchml_helpers import LossyNetwork, aggregate
@@ -36,7 +32,7 @@ NETWORKS = st.builds(
 )
 
 
-UNSCALED = FixedScaleQuantizer(1, 1.0, np.int32)
+QUANTIZER = BlockFloatingPoint(4, np.float64)  # exact for the integers of `tensors`, on up to four workers
 
 
 def tensors(workers, numel, seed=0, dtype=np.int32):
@@ -52,7 +48,7 @@ def tensors(workers, numel, seed=0, dtype=np.int32):
 def test_integer_sums_are_exact_on_faulty_network(shape, network):
     workers, numel, width, slots = shape
     inputs = tensors(workers, numel)
-    results, *_ = aggregate(inputs, UNSCALED, network=network, slots=slots, width=width, rounds=3)
+    results, *_ = aggregate(inputs, QUANTIZER, network=network, slots=slots, width=width, rounds=3)
     for rounds in results:
         assert all((found == sum(inputs)).all() for found in rounds)
 
@@ -79,13 +75,10 @@ def test_float_sums_are_within_bound_and_identical_on_all_workers(shape, network
 def test_lossless_packet_count_is_chunks_plus_exponent_window():
     for workers, numel, width, slots in ((1, 7, 3, 2), (3, 40, 4, 3), (2, 5, 8, 4), (4, 12, 3, 8)):
         chunks = -(-numel // width)
-        for quantizer, ahead in ((BlockFloatingPoint(workers), True), (UNSCALED, False)):
-            dtype = np.float32 if ahead else np.int32
-            inputs = tensors(workers, numel, dtype=dtype)
-            _, sent, packets = aggregate(inputs, quantizer, network=LossyNetwork(0), slots=slots, width=width)
-            assert packets == [chunks + num_header_only_packets(chunks, slots, exponents_ahead=ahead)] * workers
-            assert num_header_only_packets(chunks, slots, exponents_ahead=ahead) == (min(slots, chunks) if ahead else 0)
-            assert sent == 2 * sum(packets)  # as many results as packets
+        inputs = tensors(workers, numel)
+        _, sent, packets = aggregate(inputs, QUANTIZER, network=LossyNetwork(0), slots=slots, width=width)
+        assert packets == [chunks + min(slots, chunks)] * workers
+        assert sent == 2 * sum(packets)  # as many results as packets
 
 
 @pytest.mark.extended
@@ -103,7 +96,7 @@ def test_workers_differ_by_at_most_one_phase_per_slot(shape, network):
 
     aggregate(
         tensors(workers, numel),
-        UNSCALED,
+        QUANTIZER,
         network=network,
         slots=slots,
         width=width,
@@ -144,14 +137,14 @@ def protocol_fails(kind, **network):
         try:
             results, *_ = aggregate(
                 inputs,
-                UNSCALED,
+                QUANTIZER,
                 network=LossyNetwork(seed, **network),
                 slots=2,
                 width=2,
                 switch=switch,
                 patience=2000,
             )
-        except (TimeoutError, AssertionError):
+        except (TimeoutError, AssertionError, RuntimeWarning):  # NumPy warns if a wrong exponent overflows
             return True
         if not all((rounds[0] == sum(inputs)).all() for rounds in results):
             return True
@@ -190,25 +183,6 @@ def test_maximal_values_do_not_overflow(workers, exponent):
     )
 
 
-@pytest.mark.parametrize("factor", [1000.3, 2.0**20])
-def test_fixed_scale_does_not_overflow_and_is_within_bound(factor):
-    for workers in (1, 2, 3, 7):
-        quantizer = FixedScaleQuantizer(workers, factor)
-        most = (2**31 - workers) / (workers * factor)
-        draws = np.random.default_rng(workers).uniform(-most, most, (workers, 500))
-        draws[:, :2] = np.nextafter(np.float32(most), np.float32(0)) * np.array([1, -1])
-        chunks = draws.astype(np.float32)
-        assert (quantizer.scale_exponents(chunks) == NO_EXPONENT).all()
-        sums = sum(
-            quantizer.quantize(one[None], quantizer.scale_exponents(one[None])).astype(np.int64) for one in chunks
-        )
-        assert np.abs(sums).max() <= INT32_MAX
-        exact = chunks.astype(np.float64).sum(0)
-        found = quantizer.dequantize(sums.astype(np.int32), quantizer.scale_exponents(chunks[:1]))
-        # And the sum is rounded to a float32.
-        assert (np.abs(found - exact) <= workers / (2 * factor) + np.abs(exact) * 2.0**-23).all()
-
-
 def test_a_chunk_of_zeros_and_denormals_has_a_finite_factor():
     quantizer = BlockFloatingPoint(2)
     chunks = np.array([[0, 0], [1e-45, 0], [-1e-30, 1e-33]], np.float32)
@@ -232,21 +206,14 @@ def test_outlier_reduces_precision_of_its_chunk_only():
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize("make", [BlockFloatingPoint, lambda n: FixedScaleQuantizer(n, 1024.0)])
-def test_nonfinite_value_makes_only_its_chunk_nan_on_all_workers(bad, make):
+def test_nonfinite_value_makes_only_its_chunk_nan_on_all_workers(bad):
     inputs = tensors(2, 9, dtype=np.float32)
     inputs = [x / np.abs(x).max() for x in inputs]
     inputs[1][4] = bad
-    results, *_ = aggregate(inputs, make(2), network=LossyNetwork(1, loss=0.1), slots=2, width=3)
+    results, *_ = aggregate(inputs, BlockFloatingPoint(2), network=LossyNetwork(1, loss=0.1), slots=2, width=3)
     for (found,) in results:
         assert np.isnan(found[3:6]).all() and np.isfinite(found[:3]).all() and np.isfinite(found[6:]).all()
-    assert make(2).scale_exponents(inputs[1][None, 3:6]).tolist() == [NONFINITE_EXPONENT]
-
-
-def test_excessive_scale_raises():
-    inputs = [np.full(2, 1.0, np.float32), np.full(2, 3e6, np.float32)]
-    with pytest.raises(RunError, match=r"1\.05e\+06.*1024"):
-        aggregate(inputs, FixedScaleQuantizer(2, 1024.0), network=LossyNetwork(0), slots=2, width=2)
+    assert BlockFloatingPoint(2).scale_exponents(inputs[1][None, 3:6]).tolist() == [NONFINITE_EXPONENT]
 
 
 # The window and its timer
@@ -255,7 +222,7 @@ def test_excessive_scale_raises():
 def test_duplicate_result_is_ignored():
     switch = SwitchState(1, 2, 2)
     timer = RetransmissionTimer(1.0, 1.0)
-    stream = SlidingWindowSender(0, np.arange(12, dtype=np.int32).reshape(6, 2), UNSCALED, 2, 0, timer)
+    stream = SlidingWindowSender(0, np.arange(12, dtype=np.int32).reshape(6, 2), QUANTIZER, 2, 0, timer)
     (rows,) = stream.start(0.0)
     (results,) = switch.on_packets(rows).broadcast_packets
     (rows,) = stream.on_packets(results, 0.0)
@@ -267,7 +234,7 @@ def test_duplicate_result_is_ignored():
 
 def test_timer_backs_off_and_ignores_retransmitted_packets():
     timer = RetransmissionTimer(1.0, 10.0)
-    stream = SlidingWindowSender(0, np.zeros((4, 1), np.int32), UNSCALED, 2, 0, timer)
+    stream = SlidingWindowSender(0, np.zeros((4, 1), np.int32), QUANTIZER, 2, 0, timer)
     switch = SwitchState(1, 2, 1)
     (rows,) = stream.start(0.0)
     assert stream.on_timeout(0.5) == [] and stream.deadline == 1.0
@@ -288,7 +255,7 @@ def test_timer_backs_off_and_ignores_retransmitted_packets():
 def test_switch_reports_missing_workers():
     switch = SwitchState(3, 2, 1)
     for worker in (0, 2):
-        stream = SlidingWindowSender(worker, np.zeros((2, 1), np.int32), UNSCALED, 2, 0, RetransmissionTimer(1.0, 1.0))
+        stream = SlidingWindowSender(worker, np.zeros((2, 1), np.int32), QUANTIZER, 2, 0, RetransmissionTimer(1.0, 1.0))
         assert switch.missing_workers() == ([] if worker == 0 else [1, 2])
         switch.on_packets(stream.start(0.0)[0])
     assert switch.missing_workers() == [1]

@@ -1,4 +1,4 @@
-"""Quantizers that convert tensors to 32-bit integers, which a switch can add.
+"""Converts tensors to 32-bit integers, which a switch can add.
 
 A chunk holds the k values of one packet. Its exponent is the smallest e with 2^e > max|x|. The switch finds E, the
 largest exponent of all n workers.
@@ -19,13 +19,11 @@ uses f = (2^31 - 1)/(n 2^E), which gains at most one bit, but does not keep inte
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from geartrain.common.errors import RunError
 from geartrain.common.op_cost import OpCost
 
 PacketPayloadArray = NDArray[Any]
@@ -34,50 +32,21 @@ Int32Array = NDArray[np.int32]
 
 NO_EXPONENT = -(1 << 15)
 """Value of a packet header's exponent field when the packet carries no scaling exponent."""
-OVERFLOW_EXPONENT = (1 << 15) - 2
 NONFINITE_EXPONENT = (1 << 15) - 1
 MIN_EXPONENT = -96
 """Lower clamp for exponents. Below it, the dequantization scale would leave the range of float32."""
 INT32_MAX = (1 << 31) - 1
 
 
-class ChunkQuantizer(ABC):
-    """Base class for converting gradients to int32 so that a switch can add them, and the sums back to floats.
+class BlockFloatingPoint:
+    """Quantizes each packet's values to int32 with a power-of-two scale, chosen so that the sum cannot overflow.
 
     Arrays have shape `(num_packets, values_per_packet)`. One row is called a chunk.
-
-    Attributes:
-        sends_exponents_first: Whether workers must agree on a chunk's exponent before sending its integers.
-    """
-
-    sends_exponents_first: bool
-
-    @abstractmethod
-    def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:
-        """Return the scaling exponent for each packet's local values. The switch takes the maximum over workers."""
-
-    @abstractmethod
-    def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
-        """Convert each packet's values to int32 for summation in the switch.
-
-        `exponents` has one scaling exponent per packet: the maximum over all workers if `sends_exponents_first` is set,
-        otherwise this worker's own.
-        """
-
-    @abstractmethod
-    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
-        """Convert integer sums back to the tensor's dtype, given the global exponents."""
-
-
-class BlockFloatingPoint(ChunkQuantizer):
-    """Quantizes each packet's values to int32 with a power-of-two scale, chosen so that the sum cannot overflow.
 
     Args:
         num_workers: Number n of workers whose values are summed.
         dtype: float32 or float64.
     """
-
-    sends_exponents_first = True
 
     def __init__(self, num_workers: int, dtype: Any = np.float32) -> None:
         self._shift = (INT32_MAX // num_workers).bit_length() - 1
@@ -88,6 +57,7 @@ class BlockFloatingPoint(ChunkQuantizer):
         return np.ldexp(np.ones(1, self._dtype), self._shift - exponents)
 
     def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:
+        """Return the scaling exponent for each packet's local values. The switch takes the maximum over workers."""
         largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
         finite = np.isfinite(largest)
         exponents = np.frexp(np.where(finite, largest, 0))[1]
@@ -96,11 +66,13 @@ class BlockFloatingPoint(ChunkQuantizer):
         return np.where(finite, exponents, NONFINITE_EXPONENT).astype(np.int32)
 
     def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
+        """Convert each packet's values to int32, given its largest scaling exponent over all workers."""
         chunks, exponents = _zero_invalid_chunks(chunks, exponents)
         integers: Int32Array = np.rint(chunks * self.scale_factors(exponents)[:, None]).astype(np.int32)
         return integers
 
     def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
+        """Convert integer sums back to the tensor's dtype, given the global exponents."""
         invalid = exponents == NONFINITE_EXPONENT
         factors = self.scale_factors(np.where(invalid, 0, exponents).astype(np.int32))
         restored: PacketPayloadArray = sums.astype(self._dtype)
@@ -110,51 +82,9 @@ class BlockFloatingPoint(ChunkQuantizer):
         return restored
 
 
-class FixedScaleQuantizer(ChunkQuantizer):
-    """Quantizes values to int32 with a fixed scale factor, so that workers need not agree on scales.
-
-    A value above (2^31 - n)/(n f) could overflow the sum, and makes all workers raise `RunError`.
-
-    Args:
-        num_workers: Number n of workers whose values are summed.
-        factor: The factor f. A power of two adds no rounding error of its own.
-        dtype: float32 or float64.
-    """
-
-    sends_exponents_first = False
-
-    def __init__(self, num_workers: int, factor: float, dtype: Any = np.float32) -> None:
-        self._factor = factor
-        self._dtype = dtype
-        self._max_magnitude = (INT32_MAX + 1 - num_workers) / (num_workers * factor)
-
-    def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:
-        largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
-        exponents = np.where(largest <= self._max_magnitude, NO_EXPONENT, OVERFLOW_EXPONENT)
-        return np.where(np.isfinite(largest), exponents, NONFINITE_EXPONENT).astype(np.int32)
-
-    def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
-        chunks, _ = _zero_invalid_chunks(chunks, exponents)
-        # Multiply in float64, so that a factor that is not a power of two adds no float32 rounding.
-        return np.rint(chunks * np.float64(self._factor)).astype(np.int32)
-
-    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
-        if (exponents == OVERFLOW_EXPONENT).any():
-            raise RunError(
-                f"a worker has a gradient above {self._max_magnitude:.3g}, "
-                f"so the sum could overflow with the scaling factor {self._factor:g}.\n"
-                "  use a smaller scale, or scale=none for block floating point"
-            )
-        restored: PacketPayloadArray = (sums / np.float64(self._factor)).astype(self._dtype)
-        invalid = exponents == NONFINITE_EXPONENT
-        if invalid.any():
-            restored[invalid] = np.nan
-        return restored
-
-
 def _zero_invalid_chunks(chunks: PacketPayloadArray, exponents: Int32Array) -> tuple[PacketPayloadArray, Int32Array]:
-    """Replace non-finite or too large chunks, and their exponents, with zeros."""
-    invalid = exponents >= OVERFLOW_EXPONENT
+    """Replace non-finite chunks, and their exponents, with zeros."""
+    invalid = exponents == NONFINITE_EXPONENT
     if not invalid.any():
         return chunks, exponents
     chunks = np.where(invalid[:, None], 0, chunks).astype(chunks.dtype)

@@ -5,7 +5,7 @@
     on a timeout:                send the same packet again
     on a duplicate result:       ignore it
 
-With block floating point, a chunk's exponent is sent one window ahead, so that all workers know E in time:
+A chunk's exponent is sent one window ahead, so that all workers know E in time:
 
     w = min(s, P)
     packet j, of P + w:   the exponent of chunk j  (j < P),  the integers of chunk j - w  (j >= w; else none)
@@ -44,7 +44,7 @@ from geartrain.papers.switchml.protocol.packets import (
     select_rows,
     sequence_numbers,
 )
-from geartrain.papers.switchml.protocol.quantization import NO_EXPONENT, ChunkQuantizer, PacketPayloadArray
+from geartrain.papers.switchml.protocol.quantization import NO_EXPONENT, BlockFloatingPoint, PacketPayloadArray
 
 
 class RetransmissionTimer:
@@ -86,9 +86,9 @@ class RetransmissionTimer:
             self._backoff *= 2
 
 
-def num_header_only_packets(num_chunks: int, slots: int, *, exponents_ahead: bool) -> int:
+def num_header_only_packets(num_chunks: int, slots: int) -> int:
     """Return how many packets carry only a scaling exponent, ahead of a tensor's `num_chunks` data packets."""
-    return min(slots, num_chunks) if exponents_ahead else 0
+    return min(slots, num_chunks)
 
 
 def packets_per_burst(num_chunks: int, burst: int) -> int:
@@ -113,7 +113,7 @@ class SlidingWindowSender:
         self,
         worker: int,
         chunks: PacketPayloadArray,
-        quantizer: ChunkQuantizer,
+        quantizer: BlockFloatingPoint,
         slots: int,
         first: int,
         timer: RetransmissionTimer,
@@ -125,9 +125,7 @@ class SlidingWindowSender:
         self._first_sequence = first
         self._timer = timer
         self._num_chunks = len(chunks)
-        self._num_header_only = num_header_only_packets(
-            len(chunks), slots, exponents_ahead=quantizer.sends_exponents_first
-        )
+        self._num_header_only = num_header_only_packets(len(chunks), slots)
         self.num_packets = len(chunks) + self._num_header_only
         self._remaining = self.num_packets
         self._global_exponents = np.full(len(chunks), NO_EXPONENT, np.int32)
@@ -151,9 +149,8 @@ class SlidingWindowSender:
 
     def start(self, now: float) -> list[PacketRows]:
         """Return the first window of packets to send."""
-        # If exponents go first, data must wait for their results even if there are free slots.
-        window = self._num_header_only or self._slots
-        return self._send(np.arange(min(window, self.num_packets)), now)
+        # Data must wait for the results of the exponents, even if there are free slots.
+        return self._send(np.arange(self._num_header_only), now)
 
     def on_packets(self, rows: PacketRows, now: float) -> list[PacketRows]:
         """Store the sums in equally long reply packets from the switch, and return the packets to send next."""
@@ -176,10 +173,7 @@ class SlidingWindowSender:
         has_sums = rows.shape[1] > HEADER_WORDS
         if has_sums and self._chunks.flags.writeable:
             chunk = index - self._num_header_only
-            if self._quantizer.sends_exponents_first:  # The header already belongs to a later chunk.
-                exponents = self._global_exponents[chunk]
-            else:
-                exponents = rows[:, EXPONENT_HEADER_INDEX]
+            exponents = self._global_exponents[chunk]  # The header already belongs to a later chunk.
             self._chunks[chunk] = self._quantizer.dequantize(rows[:, HEADER_WORDS:], exponents)
         return self._send(self._next_sendable_packets(index), now)
 
@@ -208,7 +202,7 @@ class SlidingWindowSender:
         # Packet j needs the result of packet j - s, which frees its slot, and that of packet j - w, with its exponent.
         distances = [self._slots]
         candidates = index + self._slots
-        if self._num_header_only not in (0, self._slots):
+        if self._num_header_only < self._slots:
             distances.append(self._num_header_only)
             candidates = np.unique(np.concatenate([candidates, index + self._num_header_only]))
         candidates = candidates[candidates < self.num_packets]
@@ -241,9 +235,7 @@ class SlidingWindowSender:
         data_begin = int(np.searchsorted(index, self._num_header_only))
         chunk = index[data_begin:] - self._num_header_only
         if len(chunk):
-            exponents = local_exponents
-            if self._quantizer.sends_exponents_first:
-                exponents = self._global_exponents[chunk]
+            exponents = self._global_exponents[chunk]
             rows[data_begin:, HEADER_WORDS:] = self._quantizer.quantize(select_rows(self._chunks, chunk), exponents)
 
         self._in_flight[slot] = rows  # Kept for retransmission.

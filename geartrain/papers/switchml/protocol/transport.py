@@ -24,7 +24,7 @@ from geartrain.papers.switchml.protocol.packets import (
     to_bytes,
 )
 from geartrain.papers.switchml.protocol.quantization import (
-    ChunkQuantizer,
+    BlockFloatingPoint,
     PacketPayloadArray,
     dequantize_cost,
     quantize_cost,
@@ -119,12 +119,12 @@ class SwitchAllReduce:
             add_simulated_op_time(quantize_cost(numel, element_size, dtype))
             with untimed():
                 chunks = split_into_packet_payloads(flat, self._config.values_per_packet)
-                self._stream_through_switch(chunks, self._config.make_quantizer(group.size(), chunks.dtype))
+                self._stream_through_switch(chunks, BlockFloatingPoint(group.size(), chunks.dtype))
                 if not flat.is_meta:
                     flat.copy_(torch.from_numpy(chunks.reshape(-1)[:numel]))
             add_simulated_op_time(dequantize_cost(numel, element_size, dtype))
 
-    def _stream_through_switch(self, chunks: PacketPayloadArray, quantizer: ChunkQuantizer) -> None:
+    def _stream_through_switch(self, chunks: PacketPayloadArray, quantizer: BlockFloatingPoint) -> None:
         clock = self._ctx.clock
         socket = self._socket
         stream = SlidingWindowSender(self._ctx.rank, chunks, quantizer, socket.slots, self.packets, self._timer)
