@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Annotated, Any, Literal
@@ -42,7 +42,8 @@ class MsANN(Strategy):
     Training begins with one step on each level, from coarse to fine. The result is an ordinary model with weights W.
 
     Differs from the paper: by default, coarse levels start at zero, so the model keeps its initialization. Odd sizes
-    and convolutions, whose channels are coarsened, are supported. Data parallelism is our addition.
+    and convolutions, whose channels are coarsened, are supported. Data parallelism is our addition. As in the
+    authors' script, no values move between the levels, since that would not change W.
 
     Args:
         depth: number of coarse levels; 0: ordinary training.
@@ -50,8 +51,6 @@ class MsANN(Strategy):
         smoothing_steps: consecutive steps on a level.
         prolongation: the features that share a coarse weight. "path": neighbors in a sequence. "grid": neighbors in a
             flattened square image. "shuffled": random pairs, as a control.
-        transfer: when the level changes, restrict or prolong the values to the new level. W stays the same, so this
-            matters only if an update depends on the values, as weight decay does.
         coarse_init: "zero", or "random": coarse weights get Glorot's normal initialization, as in the authors' code.
             That adds noise to the model's own weights, so do not use it on pretrained ones.
 
@@ -85,7 +84,6 @@ class MsANN(Strategy):
     coarse_visits: Annotated[int, Range(0, 4)] = 2
     smoothing_steps: Count = 1
     prolongation: ProlongationKind = "path"
-    transfer: bool = False
     coarse_init: Literal["zero", "random"] = "zero"
 
     def resolution_level_at_step(self, step: int) -> int:
@@ -121,9 +119,7 @@ class MsANN(Strategy):
                 raise StrategyError(f"msann cannot coarsen the embedding {name!r}.\n  leave out sparse= and max_norm=")
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return MultigridWorker(
-            ctx, task, self.depth, self.prolongation, self.resolution_level_at_step, self.transfer, self.coarse_init
-        )
+        return MultigridWorker(ctx, task, self)
 
 
 @describes(MsANN)
@@ -161,28 +157,14 @@ class _SingleResolutionOptimizerStep(OptimizerStep):
 class MultigridWorker(Worker):
     """Trains a model whose weights are sums of several resolutions, each with its own optimizer and gradient buckets.
 
-    Args:
-        resolution_level_at_step: Maps the index of a step to the level that it trains. Level 0 is the finest.
-        transfer: Whether to move the weights' values to the level that is about to be trained.
-        coarse_init: "zero" or "random"; see `MsANN`.
-
     Attributes:
         model: An ordinary copy of the model, which `gather_full_model` sets to the effective weights.
     """
 
     @untimed()
-    def __init__(
-        self,
-        ctx: Context,
-        task: Task,
-        depth: int,
-        kind: ProlongationKind,
-        resolution_level_at_step: Callable[[int], int],
-        transfer: bool,
-        coarse_init: str,
-    ) -> None:
-        self._level_of_step = resolution_level_at_step
-        self._transfer = transfer
+    def __init__(self, ctx: Context, task: Task, strategy: MsANN) -> None:
+        depth = strategy.depth
+        self._level_of_step = strategy.resolution_level_at_step
         self._num_steps = 0
         self._nonfinite_flag = torch.zeros(1, device=ctx.device)
         self.model = task.build_model(ctx.seed).to(ctx.device)
@@ -192,8 +174,10 @@ class MultigridWorker(Worker):
 
         # Each level maps the name of a parameter to its variable at that resolution.
         self._originals = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        self._weights = {name: MultiResolutionWeight(p, depth, kind) for name, p in self._originals.items()}
-        if coarse_init == "random":
+        self._weights = {
+            name: MultiResolutionWeight(p, depth, strategy.prolongation) for name, p in self._originals.items()
+        }
+        if strategy.coarse_init == "random":
             generator = torch.Generator().manual_seed(derive_seed(ctx.seed, 0, "coarse weights"))
             for weight in self._weights.values():
                 weight.randomize_corrections(generator)
@@ -229,10 +213,6 @@ class MultigridWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         level = self._level_of_step(self._num_steps)
-        previous = self._level_of_step(max(0, self._num_steps - 1))
-        if self._transfer and level != previous:
-            for name, weight in self._weights.items():
-                weight.move_between_resolutions(self._originals[name], previous, level)
         self._freeze_other_resolutions(level)
         result = self._level_workers[level].step(batches)
         # The learning rate follows the global step, however rarely a level is trained.

@@ -33,11 +33,6 @@ class OrthonormalUpsampler(nn.Module):
         """Upsample dimension `dim` of `coarse` to twice its size."""
         return self._normalize(coarse, dim).index_select(dim, self.coarse_index)
 
-    def downsample(self, fine: Tensor, dim: int) -> Tensor:
-        """Downsample dimension `dim` of `fine` to half its size, with the transpose of the upsampling matrix."""
-        coarse = torch.zeros_like(fine.narrow(dim, 0, self.coarse_size))
-        return self._normalize(coarse.index_add(dim, self.coarse_index, fine), dim)
-
     def _normalize(self, coarse: Tensor, dim: int) -> Tensor:
         """Divide each value by the square root of its number of copies, which gives the columns of P unit length."""
         if len(self.coarse_index) % 2 == 0:
@@ -108,25 +103,8 @@ class MultiResolutionWeight(nn.Module):
             total = levels[level] + self._upsample(total, level)
         return total
 
-    @torch.no_grad()
-    def move_between_resolutions(self, original: Tensor, source: int, target: int) -> None:
-        """Shift as much as possible of a weight's component at one resolution to an adjacent one, keeping their sum."""
-        levels: list[Tensor] = [original, *self.corrections]
-        fine = min(source, target)
-        if target > source:
-            moved = self._downsample(levels[fine], fine)
-        else:
-            moved = -levels[source]  # all of the coarse component fits into the finer level
-        levels[fine + 1].add_(moved)
-        levels[fine].sub_(self._upsample(moved, fine))
-
     def _upsample(self, tensor: Tensor, fine_level: int) -> Tensor:
         upsamplers = self._upsamplers[fine_level]
         for dim in reversed(range(len(upsamplers))):
             tensor = upsamplers[dim].upsample(tensor, dim)
-        return tensor
-
-    def _downsample(self, tensor: Tensor, fine_level: int) -> Tensor:
-        for dim, upsampler in enumerate(self._upsamplers[fine_level]):
-            tensor = upsampler.downsample(tensor, dim)
         return tensor

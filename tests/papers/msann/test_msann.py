@@ -28,23 +28,22 @@ def dense_matrix(size, kind):
     return OrthonormalUpsampler(size, kind).upsample(torch.eye(-(-size // 2)).double(), 0)
 
 
-def autoencoder_task(weight_decay=0.0, wrap=lambda layer: layer, **options):
+def autoencoder_task(wrap=lambda layer: layer, **options):
     return gt.Task(
         model=lambda: nn.Sequential(wrap(nn.Linear(8, 4)), nn.Sigmoid(), nn.Linear(4, 8)).double(),
         train_data=list(SIGNALS),
         loss=lambda model, batch: F.mse_loss(model(batch), batch),
-        optimizer=lambda model: torch.optim.RMSprop(model.parameters(), weight_decay=weight_decay),
+        optimizer=lambda model: torch.optim.RMSprop(model.parameters()),
         **options,
     )
 
 
 @pytest.mark.parametrize("kind", ["path", "grid", "shuffled"])
-def test_maps_are_orthonormal_and_restriction_inverts_them(kind):
+def test_maps_are_orthonormal(kind):
     for size in (1, 2, 7, 9, 16, 32):
         matrix = dense_matrix(size, kind)
         identity = torch.eye(-(-size // 2)).double()
         torch.testing.assert_close(matrix.T @ matrix, identity)
-        torch.testing.assert_close(OrthonormalUpsampler(size, kind).downsample(matrix, 0), identity)
 
 
 def test_maps_equal_published_matrices():
@@ -54,24 +53,6 @@ def test_maps_equal_published_matrices():
     torch.testing.assert_close(dense_matrix(36, "grid"), grid)
     torch.testing.assert_close(dense_matrix(8, "grid"), torch.eye(4).double().repeat(2, 1) / 2**0.5)
     torch.testing.assert_close(dense_matrix(8, "path"), path_matrix(8))
-
-
-def test_transfers_keep_effective_weight():
-    original = SIGNALS.clone()
-    weight = MultiResolutionWeight(SIGNALS, 2, "path")
-    weight.move_between_resolutions(original, 0, 1)
-    torch.testing.assert_close(weight.corrections[0], path_matrix(32).T @ SIGNALS @ path_matrix(8))
-    for source, target in [(1, 2), (2, 1), (1, 0)]:
-        weight.move_between_resolutions(original, source, target)
-        torch.testing.assert_close(weight(original), SIGNALS)
-    assert not any(correction.any() for correction in weight.corrections)
-
-
-@pytest.mark.parametrize("weight_decay", [0.0, 0.1])
-def test_transfers_matter_only_with_weight_decay(weight_decay):
-    task = autoencoder_task(weight_decay)
-    first, second = (train(SIMULATED, gt.MsANN(transfer=on), task, 1, steps=6)[0]["weights"][0] for on in (False, True))
-    assert torch.allclose(first, second) == (not weight_decay)
 
 
 def test_depth_zero_equals_plain_rmsprop_bitwise():
