@@ -8,24 +8,15 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from geartrain.papers.gear_training.schedule import (
     MultiratePipelineSchedule,
     PipelineStageOp,
 )
 from geartrain.papers.shared.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCostModel
-from geartrain.simulator.step_cost import Cost, Traffic, sum_traffic
+from geartrain.simulator.step_cost import Cost, sum_traffic
 
 _STEPS_TO_STEADY_STATE = 4
-
-
-@dataclass(frozen=True)
-class _AllReduceCost:
-    """The duration of one all-reduce of gradients, and what each rank sends in it."""
-
-    seconds: float
-    sent: Sequence[Traffic]
 
 
 def estimate_stage_memory(
@@ -70,8 +61,7 @@ class MultiratePipelineCost:
 
         self._all_reduces = {}
         for gears, count in self._parameters.items():
-            seconds, sent = costs.all_reduce_cost(count, self._layout.ranks_running_chunks(gears))
-            self._all_reduces[gears] = _AllReduceCost(seconds, sent)
+            self._all_reduces[gears] = costs.all_reduce_cost(count, self._layout.ranks_running_chunks(gears))
 
         self._transfers = []
         self._boundary_traffic = []

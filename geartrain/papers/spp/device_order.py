@@ -17,6 +17,8 @@ import itertools
 import math
 from collections.abc import Sequence
 
+import numpy as np
+
 _MAX_DEVICES_FOR_EXHAUSTIVE_MIN_CUT = 10
 """Largest device count for which all two-way splits (511) are tried to find the most balanced minimum cut."""
 
@@ -74,20 +76,11 @@ def _components_without_slowest_links(
     bandwidths: BandwidthMatrix, devices: tuple[int, ...], slowest: float
 ) -> list[tuple[int, ...]]:
     """Return the connected components that remain after removing the slowest links."""
-    groups = list[tuple[int, ...]]()
-    remaining = list(devices)
-    while remaining:
-        component = {remaining[0]}
-        frontier = [remaining[0]]
-        while frontier:
-            source = frontier.pop()
-            for target in remaining:
-                if target not in component and bandwidths[source][target] > slowest * (1 + _REL_TOLERANCE):
-                    component.add(target)
-                    frontier.append(target)
-        groups.append(tuple(device for device in remaining if device in component))
-        remaining = [device for device in remaining if device not in component]
-    return groups
+    from scipy.sparse.csgraph import connected_components  # slow to import
+
+    is_faster = np.asarray(bandwidths)[np.ix_(devices, devices)] > slowest * (1 + _REL_TOLERANCE)
+    count, labels = connected_components(is_faster, directed=False)
+    return [tuple(itertools.compress(devices, labels == label)) for label in range(count)]
 
 
 def _min_cut(bandwidths: BandwidthMatrix, devices: tuple[int, ...]) -> tuple[tuple[int, ...], tuple[int, ...]]:

@@ -17,48 +17,10 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 from geartrain.common.errors import StrategyError
-from geartrain.papers.shared.uneven_pipeline.list_scheduling import StageTransferTimes
+from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import StageAssignment, StagePlan
-
-
-class StageCostModel(Protocol):
-    """Estimates the seconds per micro-batch of candidate pipeline stages and of the transfers between them."""
-
-    @property
-    def num_blocks(self) -> int:
-        """Number of blocks in the model."""
-        ...
-
-    @property
-    def num_devices(self) -> int:
-        """Number of devices in the cluster."""
-        ...
-
-    @property
-    def duplex(self) -> bool:
-        """Whether a link between pipeline stages can carry activations and gradients in opposite directions at once."""
-        ...
-
-    def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
-        """Return the forward and backward seconds of `blocks` with a micro-batch split over `ranks`."""
-        ...
-
-    def stage_transfer_times(
-        self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]
-    ) -> StageTransferTimes:
-        """Return the transfer times between block `cut - 1` and block `cut`."""
-        ...
-
-    def all_reduce_time(self, blocks: range, ranks: tuple[int, ...]) -> float:
-        """Return the seconds to all-reduce the gradients of `blocks` over `ranks`, once per step."""
-        ...
-
-    def stage_fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
-        """Return whether `ranks` can split a micro-batch and have enough memory for `blocks`."""
-        ...
 
 
 @dataclass(frozen=True)
@@ -79,7 +41,7 @@ class _PartialPlan:
 
 
 def partition_stages(
-    costs: StageCostModel,
+    costs: WorkloadStageCostModel,
     order: Sequence[int],
     num_stages: int,
     num_microbatches: int,
@@ -116,7 +78,7 @@ def partition_stages(
 class _PartitionSearch:
     """The dynamic program of the module docstring, as a recursion with cached results."""
 
-    def __init__(self, costs: StageCostModel, order: Sequence[int], replicate: bool) -> None:
+    def __init__(self, costs: WorkloadStageCostModel, order: Sequence[int], replicate: bool) -> None:
         self._costs = costs
         self._order = tuple(order)
         self._replicate = replicate
@@ -158,7 +120,7 @@ class _PartitionSearch:
                 continue
             compute_time, all_reduce_time = stage_cost
             for previous in self.candidate_plans(cut, stages - 1, remaining):
-                channel_time = self._cached_transfer_times(cut, previous.ranks, ranks).busy_time(self._costs.duplex)
+                channel_time = self._cached_transfer_times(cut, previous.ranks, ranks).busy_time
                 candidate = _PartialPlan(
                     bottleneck=max(previous.bottleneck, channel_time, compute_time),
                     all_reduce_time=max(previous.all_reduce_time, all_reduce_time),

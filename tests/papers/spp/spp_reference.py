@@ -19,7 +19,6 @@ class HomogeneousStageCostModel:
         activations, gradients: Bytes per micro-batch sent forward and backward at each split point.
         parameters: Bytes of each block.
         bandwidths: Bytes per second between devices.
-        duplex: Whether channels carry both directions at once.
     """
 
     forward: Sequence[float]
@@ -28,7 +27,6 @@ class HomogeneousStageCostModel:
     gradients: Sequence[float]
     parameters: Sequence[float]
     bandwidths: BandwidthMatrix
-    duplex: bool = False
 
     @property
     def num_blocks(self) -> int:
@@ -60,6 +58,12 @@ class HomogeneousStageCostModel:
         return True
 
 
+def bottleneck(times: MicrobatchTimes) -> float:
+    """Return the seconds per micro-batch of the slowest stage or channel."""
+    stages = [forward + backward for forward, backward in zip(times.forward, times.backward, strict=True)]
+    return max(stages + [channel.busy_time for channel in times.channels])
+
+
 def makespan_bound(times: MicrobatchTimes, num_microbatches: int) -> float:
     """Return an upper bound in seconds on a list-scheduled step, with one chunk per stage and no latency."""
-    return (num_microbatches + 4 * len(times.all_reduce_times) - 4) * times.bottleneck + max(times.all_reduce_times)
+    return (num_microbatches + 4 * len(times.all_reduce_times) - 4) * bottleneck(times) + max(times.all_reduce_times)

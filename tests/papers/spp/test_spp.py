@@ -54,19 +54,17 @@ from tests.conformance.harness import (
     with_resolved_strategy,
 )
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
-from tests.papers.spp.spp_reference import HomogeneousStageCostModel, makespan_bound
+from tests.papers.spp.spp_reference import HomogeneousStageCostModel, bottleneck, makespan_bound
 from tests.strategies.model_parallel.pipelines import DeepMLPTask, with_infinite_target
 
 ENGINE = SimulatedEngine(DEFAULT_COMPUTE)
 
 
-def times(forward, backward, channel=0.0, *, sums=None, duplex=False):
+def times(forward, backward, channel=0.0, *, sums=None):
     """Return the times of a pipeline whose channels are identical."""
     channels = (StageTransferTimes(channel, channel),) * (len(forward) - 1)
     sums = tuple(sums or (0.0,) * len(forward))
-    return MicrobatchTimes(
-        forward=tuple(forward), backward=tuple(backward), channels=channels, all_reduce_times=sums, duplex=duplex
-    )
+    return MicrobatchTimes(forward=tuple(forward), backward=tuple(backward), channels=channels, all_reduce_times=sums)
 
 
 # List scheduling
@@ -78,21 +76,20 @@ def test_list_scheduling_matches_worked_examples():
     assert build_greedy_list_schedule(times([1, 2, 1], [2, 4, 2], 0.5), 6).total == 40
 
 
-def random_times(draw, stages, *, duplex):
+def random_times(draw, stages):
     channels = tuple(StageTransferTimes(draw.uniform(0, 2), draw.uniform(0, 2)) for _ in range(stages - 1))
     forward, backward, sums = (tuple(draw.uniform(0, 2) for _ in range(stages)) for _ in range(3))
-    return MicrobatchTimes(forward=forward, backward=backward, channels=channels, all_reduce_times=sums, duplex=duplex)
+    return MicrobatchTimes(forward=forward, backward=backward, channels=channels, all_reduce_times=sums)
 
 
-@pytest.mark.parametrize("duplex", [False, True])
-def test_list_ordering_is_within_its_bounds(duplex):
+def test_list_ordering_is_within_its_bounds():
     draw = random.Random(4)
     for _ in range(300):
         stages = draw.randint(2, 6)
         count = draw.randint(1, 16)
-        given = random_times(draw, stages, duplex=duplex)
+        given = random_times(draw, stages)
         total = build_greedy_list_schedule(given, count).total
-        assert count * given.bottleneck <= total + 1e-9
+        assert count * bottleneck(given) <= total + 1e-9
         assert total <= makespan_bound(given, count) + 1e-9
 
 
@@ -135,7 +132,7 @@ def best_total(given, count):
 def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order():
     draw = random.Random(7)
     for stages, count in [(2, 2), (2, 3), (3, 2), (3, 3)] * 3:
-        given = random_times(draw, stages, duplex=True)
+        given = random_times(draw, stages)
         best = best_total(given, count)
         total = build_greedy_list_schedule(given, count).total
         assert best <= total + 1e-9 and total <= makespan_bound(given, count) + 1e-9
@@ -145,7 +142,7 @@ def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order()
 @pytest.mark.parametrize("stages", [1, 2, 3])
 def test_list_ordering_is_the_best_order_for_equal_stages(stages, count):
     for channel in (0.0, 0.5):
-        given = times([1.0] * stages, [2.0] * stages, channel, duplex=True)
+        given = times([1.0] * stages, [2.0] * stages, channel)
         assert build_greedy_list_schedule(given, count).total == pytest.approx(best_total(given, count))
 
 
@@ -179,7 +176,7 @@ def objective(prices, order, sizes, replicas, count):
         summed = max(summed, prices.all_reduce_time(span, ranks))
         if before:
             channel = prices.stage_transfer_times(part, before, ranks)
-            bottleneck = max(bottleneck, channel.forward + channel.backward)
+            bottleneck = max(bottleneck, channel.forward, channel.backward)
         before = ranks
         part = part + size
         device = device + r
@@ -385,7 +382,7 @@ def best(prices, order):
 
 
 def test_a_slower_link_makes_the_order_of_devices_matter_more():
-    found = [advantage(slow) for slow in (10.0, 1.0, 0.5, 0.25)]
+    found = [advantage(slow) for slow in (10.0, 0.5, 0.25, 0.125)]
     assert found[0] == 1.0
     assert found == sorted(found) and found[-1] > 1.2
 
@@ -393,7 +390,7 @@ def test_a_slower_link_makes_the_order_of_devices_matter_more():
 def test_many_microbatches_amortize_fill_and_drain():
     given = times([1.0, 2.0, 1.5], [2.0, 4.0, 3.0], 0.7, sums=[3.0, 1.0, 0.0])
     ratios = [
-        build_greedy_list_schedule(given, count).total / (count * given.bottleneck) for count in (1, 4, 16, 64, 256)
+        build_greedy_list_schedule(given, count).total / (count * bottleneck(given)) for count in (1, 4, 16, 64, 256)
     ]
     assert ratios == sorted(ratios, reverse=True) and ratios[-1] < 1.02
 

@@ -65,8 +65,6 @@ class WorkloadStageCostModel:
         microbatch_size: Number of samples in the largest micro-batch.
     """
 
-    duplex = True  # links of a cluster have two directions
-
     def __init__(
         self, workload: Workload, placement: Placement, batch: int, num_microbatches: int, compute_model: ComputeModel
     ) -> None:
@@ -231,7 +229,7 @@ class WorkloadStageCostModel:
                 sent[source] += Traffic(nbytes=nbytes, messages=1)
         return sent
 
-    def all_reduce_cost(self, parameters: ParameterCount, ranks: Ranks) -> tuple[float, list[Traffic]]:
+    def all_reduce_cost(self, parameters: ParameterCount, ranks: Ranks) -> AllReduceCost:
         """Return the time and each rank's traffic to all-reduce gradients and loss statistics over `ranks`."""
         size = self.workload.element_size
         if parameters.tensors and size >= 4:
@@ -248,7 +246,7 @@ class WorkloadStageCostModel:
                 total += seconds
                 for rank, rank_traffic in zip(ranks, traffic, strict=True):
                     sent[rank] += rank_traffic
-        return total, sent
+        return AllReduceCost(seconds=total, exposed=total, sent=sent)
 
     def overlapped_all_reduce_cost(self, blocks: range, ranks: Ranks) -> AllReduceCost:
         """Return the cost of all-reducing, in buckets and during backward, the parameters that only `blocks` use."""
@@ -263,10 +261,10 @@ class WorkloadStageCostModel:
 
         # The last bucket carries the loss statistics, so it waits for the end of backward.
         last = ParameterCount(numels[-1], len(buckets[-1])) if buckets else ParameterCount()
-        last_seconds, last_sent = self.all_reduce_cost(last, ranks)
+        last_cost = self.all_reduce_cost(last, ranks)
         time_left = self._backward_time_after_gradients(blocks, ranks) if len(buckets) > 1 else {}
-        seconds = last_seconds
-        sent = list(last_sent)
+        seconds = last_cost.seconds
+        sent = list(last_cost.sent)
         end = -math.inf  # counted from the end of backward
         for bucket, numel in zip(buckets[:-1], numels, strict=False):
             bucket_seconds, traffic = native_collective_cost(self.placement, "all_reduce", numel * size, size, ranks)
@@ -275,7 +273,7 @@ class WorkloadStageCostModel:
             seconds += bucket_seconds
             for rank, rank_traffic in zip(ranks, traffic, strict=True):
                 sent[rank] += rank_traffic
-        return AllReduceCost(seconds, max(0.0, end) + last_seconds, sent)
+        return AllReduceCost(seconds, max(0.0, end) + last_cost.seconds, sent)
 
     def _backward_time_after_gradients(self, blocks: range, ranks: Ranks) -> dict[str, float]:
         """Return, by parameter name, for how long the slowest replica's backward pass continues after its gradient."""
@@ -295,7 +293,7 @@ class WorkloadStageCostModel:
         return time_left
 
     def all_reduce_time(self, blocks: range, ranks: Ranks) -> float:
-        return self.all_reduce_cost(self.count_parameters(blocks), ranks)[0]
+        return self.all_reduce_cost(self.count_parameters(blocks), ranks).seconds
 
     # Memory
 

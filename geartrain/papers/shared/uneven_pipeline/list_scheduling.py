@@ -9,7 +9,7 @@ furthest along its chain, with ties going to the lowest micro-batch. After its l
 gradients in time A_n, overlapped with other stages.
 
     T = max over stages of (end of the last backward + A_n)
-    C = max(max_n (F_n + B_n), max_n (f_n + b_n)),  f_n and b_n one way each with a full-duplex channel: max(f_n, b_n)
+    C = max(max_n (F_n + B_n), max_n max(f_n, b_n))   f_n and b_n: the two directions of a full-duplex channel
     M C <= T <= (M + 4N - 4) C + max_n A_n          with one chunk per stage and no latency
 
 Source: Luo et al., 2022, arXiv 2204.10562. The rule is recalled, and the bound was checked numerically.
@@ -45,11 +45,10 @@ class StageTransferTimes:
     backward: float = 0.0
     latency: float = 0.0
 
-    def busy_time(self, duplex: bool) -> float:
-        """Return the seconds for which a micro-batch occupies the channel, or its busier direction if `duplex`."""
-        if duplex:
-            return max(self.forward, self.backward)
-        return self.forward + self.backward
+    @property
+    def busy_time(self) -> float:
+        """The seconds for which a micro-batch occupies the busier direction of the channel."""
+        return max(self.forward, self.backward)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,23 +59,12 @@ class MicrobatchTimes:
         forward, backward: Compute time of each model chunk.
         channels: Transfer times from each chunk to the next.
         all_reduce_times: Gradient all-reduce time of each stage. Its length is the number of stages.
-        duplex: Whether channels carry both directions at once.
     """
 
     forward: tuple[float, ...]
     backward: tuple[float, ...]
     channels: tuple[StageTransferTimes, ...]
     all_reduce_times: tuple[float, ...]
-    duplex: bool = False
-
-    @property
-    def bottleneck(self) -> float:
-        """Seconds per micro-batch of the slowest pipeline stage or inter-stage link."""
-        stages = len(self.all_reduce_times)
-        work = [f + b for f, b in zip(self.forward, self.backward, strict=True)]
-        busiest = [sum(work[stage::stages]) for stage in range(stages)]
-        busiest += [channel.busy_time(self.duplex) for channel in self.channels]
-        return max(*busiest, 0.0)
 
 
 class PassTimeInterval(NamedTuple):
@@ -148,9 +136,7 @@ def _microbatch_chain(times: MicrobatchTimes) -> list[_ChainOp]:
     def link(source_chunk: int, target_chunk: int) -> StageOrLinkId:
         source = source_chunk % num_stages
         target = target_chunk % num_stages
-        if times.duplex:
-            return (source, target)
-        return (min(source, target), max(source, target))
+        return (source, target)
 
     chain = []
     for chunk in range(num_chunks):

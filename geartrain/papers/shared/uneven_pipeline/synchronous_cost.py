@@ -45,7 +45,6 @@ class SynchronousPipelineCost:
             backward=tuple(backward for _, backward in passes),
             channels=tuple(costs.stage_transfer_times(*boundary) for boundary in self._boundaries),
             all_reduce_times=tuple(self._exposed_all_reduce_time(stage.ranks[0]) for stage in plan.stages),
-            duplex=costs.duplex,
         )
         self._update_times = [self._optimizer_step_time(stage.ranks[0]) for stage in plan.stages]
 
@@ -54,8 +53,7 @@ class SynchronousPipelineCost:
         chunks = [blocks for chunk, blocks in enumerate(plan.chunks) if plan.ranks_of_chunk(chunk) == ranks]
         if len(chunks) == 1 and len(ranks) > 1:
             return self._costs.overlapped_all_reduce_cost(chunks[0], ranks)
-        seconds, sent = self._costs.all_reduce_cost(self._parameters[ranks], ranks)
-        return AllReduceCost(seconds, seconds, sent)
+        return self._costs.all_reduce_cost(self._parameters[ranks], ranks)
 
     def _exposed_all_reduce_time(self, rank: int) -> float:
         return sum(cost.exposed for ranks, cost in self._all_reduces.items() if rank in ranks)
