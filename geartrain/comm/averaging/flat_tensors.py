@@ -14,7 +14,8 @@ from geartrain.training.core.bucket_plan import assign_buckets
 from geartrain.training.core.buckets import trainable_parameters
 
 
-def _gradient_or_zeros(parameter: nn.Parameter) -> Tensor:
+def gradient_or_zeros(parameter: nn.Parameter) -> Tensor:
+    """Return the gradient of `parameter`, or zeros of its shape if it has none."""
     if parameter.grad is None:
         return torch.zeros_like(parameter)
     return parameter.grad
@@ -54,7 +55,7 @@ class FlatModel:
     @torch.no_grad()
     def gradients(self) -> list[Tensor]:
         """Return flat copies of the current gradients, with zeros for missing ones."""
-        return self._flatten(_gradient_or_zeros)
+        return self._flatten(gradient_or_zeros)
 
     @torch.no_grad()
     def set_parameters(self, flats: list[Tensor]) -> None:

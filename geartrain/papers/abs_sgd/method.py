@@ -24,8 +24,7 @@ from geartrain.simulator.descriptions import describes
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.training.checkpoint.resharding import reshard_residuals
 from geartrain.training.core.backward import weighted_backward
-from geartrain.training.core.bucket_plan import assign_buckets
-from geartrain.training.core.buckets import find_nonfinite_flag_param, trainable_parameters
+from geartrain.training.core.buckets import bucket_layouts, find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Positive
@@ -366,10 +365,8 @@ class _GradientAccumulator:
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self.flats: list[Tensor] = []
         self._views: dict[nn.Parameter, Tensor] = {}
-        sizes = [parameter.nbytes for parameter in parameters]
-        kinds = [(parameter.dtype, parameter.device) for parameter in parameters]
-        for indices in assign_buckets(sizes, kinds, None):
-            group = [parameters[index] for index in indices]
+        for layout in bucket_layouts(parameters, None):
+            group = layout.parameters
             numels = [parameter.numel() for parameter in group]
             buffer_numel = sum(numels)
             if not self.flats:  # The count is all-reduced together with the gradients.

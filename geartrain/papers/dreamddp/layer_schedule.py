@@ -13,10 +13,11 @@ Source of the search and of the filling: Tang and others, 2025, arXiv 2502.11058
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from statistics import median
+
+import numpy as np
 
 LayerSchedule = list[list[int]]
 """For each step of a period, the layers that are averaged in it, in sending order."""
@@ -154,12 +155,7 @@ def interpolate_all_reduce_time(sizes: Sequence[int], seconds: Sequence[float]) 
     known_times.reverse()
 
     def all_reduce_time(size: int) -> float:
-        above = bisect_left(known_sizes, size)
-        if known_sizes[above] == size:
-            return known_times[above]
-        below = above - 1
-        slope = (known_times[above] - known_times[below]) / (known_sizes[above] - known_sizes[below])
-        return known_times[below] + slope * (size - known_sizes[below])
+        return float(np.interp(size, known_sizes, known_times))
 
     return all_reduce_time
 

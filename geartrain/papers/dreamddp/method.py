@@ -19,6 +19,7 @@ from geartrain.papers.dreamddp.layer_schedule import (
     interpolate_all_reduce_time,
     search_schedule,
 )
+from geartrain.papers.shared.deferred_update_cost import bucket_parameters_by_module
 from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
 from geartrain.papers.shared.parameter_order import parameters_per_module
 from geartrain.simulator.costs import local_sgd as cost
@@ -145,7 +146,7 @@ class DreamDDPCostModel(LocalSGDCostModel):
             return super().step_cost(workload, placement, batch, compute_model)
         workload = self.trained_workload(workload)
         compute = cost.local_step_times(workload, placement, batch, compute_model, strategy.num_microbatches)
-        layers = _parameter_indices_by_layer(workload)
+        layers = bucket_parameters_by_module(workload, threshold=None, count=1)[::-1]  # in the order of backward
         ready = cost_terms.grad_ready_times(compute, workload, layers)
 
         def profile(bucket: Sequence[int]) -> cost.RoundProfile:
@@ -426,12 +427,3 @@ class DreamDDPHooks(LocalSGDHooks):
 def _distinct_buckets(schedule: Sequence[Buckets]) -> Buckets:
     """Return each bucket of `schedule` once, although several steps may send it."""
     return list({bucket[0]: bucket for buckets in schedule for bucket in buckets}.values())
-
-
-def _parameter_indices_by_layer(workload: Workload) -> list[list[int]]:
-    """Return indices into `workload.parameters`, grouped by module name, last module first."""
-    modules: dict[str, list[int]] = {}
-    for position, parameter in enumerate(workload.parameters):
-        module_name, _, _ = parameter.name.rpartition(".")
-        modules.setdefault(module_name, []).append(position)
-    return list(reversed(modules.values()))

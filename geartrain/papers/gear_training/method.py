@@ -37,6 +37,7 @@ from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk,
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.strategy import Paper, Roles
 from geartrain.training.core.strategy_options import Range
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
@@ -377,7 +378,7 @@ class MultiratePipelineWorker(StageWorker):
             self._scaler.load_state_dict(state["loss_scaler"])
 
 
-class MultiratePipelineOptimizer:
+class MultiratePipelineOptimizer(Stateful):
     """Updates one pipeline stage with the mean gradient of the micro-batches since its last update.
 
     Args:
@@ -386,6 +387,8 @@ class MultiratePipelineOptimizer:
     Attributes:
         overflowed: Whether an update was skipped for a float16 overflow since the last `end_step`.
     """
+
+    saved = ("_optimizer",)
 
     def __init__(self, stage: StageModel, replicas: ReplicatedParameters) -> None:
         self._replicas = replicas
@@ -428,9 +431,3 @@ class MultiratePipelineOptimizer:
         """Advance the learning rate schedule. Call once per global batch, however many updates it has."""
         self._optimizer.advance_lr_schedule()
         self.overflowed = False
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"optimizer": self._optimizer.state_dict()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._optimizer.load_state_dict(state["optimizer"])

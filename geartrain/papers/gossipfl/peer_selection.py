@@ -19,10 +19,9 @@ from typing import Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.simulator.cluster.round_robin import RankPairs as RankPairs
 from geartrain.simulator.cluster.round_robin import round_robin_pairs
@@ -180,15 +179,5 @@ def measure_exchange_times(ctx: Context, probe: Tensor) -> ExchangeTimeMatrix:
 
 def _exchange_time(ctx: Context, probe: Tensor, peer: int) -> float:
     begin = ctx.clock.now()
-    exchange_tensor_with_peer(probe, peer, ctx.workers)
+    as_subgroup(ctx.workers).exchange(probe, peer, torch.empty_like(probe), peer)
     return ctx.clock.now() - begin
-
-
-def exchange_tensor_with_peer(local: Tensor, peer: int, group: dist.ProcessGroup) -> Tensor:
-    """Send `local` to the group rank `peer` and return its tensor, which has the same shape."""
-    received = torch.empty_like(local)
-    if group.rank() < peer:  # both sides post the two messages in the same order
-        wait_all([*post_send(local, peer, group), *post_recv(received, peer, group)])
-    else:
-        wait_all([*post_recv(received, peer, group), *post_send(local, peer, group)])
-    return received

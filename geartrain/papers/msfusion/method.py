@@ -144,15 +144,7 @@ class MSFusion(Strategy):
     def bind(self, ctx: Context, task: Task) -> Worker:
         if ctx.uses_meta_tensors:
             raise _needs_task_error()
-        config = SubmodelTrainingConfig(
-            widths=self.width_by_worker(ctx.num_workers),
-            windows=RollingNeuronWindows(shift=self.shift, stagger=self.stagger, overlap_rounds=self.overlap_rounds),
-            period=self.period,
-            rescale=self.rescale,
-            contrastive_weight=self.contrastive_weight,
-            temperature=self.temperature,
-        )
-        return SubmodelWorker(ctx, task, config)
+        return SubmodelWorker(ctx, task, self)
 
 
 @describes(MSFusion)
@@ -188,18 +180,6 @@ def _parse_width_fractions(text: str) -> list[float]:
     return fractions
 
 
-@dataclass(frozen=True, kw_only=True)
-class SubmodelTrainingConfig:
-    """The options of `MSFusion`, with one width fraction for each worker."""
-
-    widths: Sequence[float]
-    windows: RollingNeuronWindows
-    period: int
-    rescale: bool
-    contrastive_weight: float
-    temperature: float
-
-
 def create_submodel_builder(task: Task, model: nn.Module, widths: Sequence[float]) -> SubmodelBuilder:
     """Analyze how a task's model can be narrowed to `widths`. Raises `StrategyError` if no layer can."""
     batch = task.example_batch(2)
@@ -233,24 +213,28 @@ class SubmodelWorker(Stateful, Worker):
     )
 
     @untimed()
-    def __init__(self, ctx: Context, task: Task, config: SubmodelTrainingConfig) -> None:
+    def __init__(self, ctx: Context, task: Task, strategy: MSFusion) -> None:
         self._ctx = ctx
         self._task = task
-        self._config = config
+        self._period = strategy.period
+        self._widths = strategy.width_by_worker(ctx.num_workers)
+        self._windows = RollingNeuronWindows(
+            shift=strategy.shift, stagger=strategy.stagger, overlap_rounds=strategy.overlap_rounds
+        )
         self._num_steps = 0
         self._round_samples = 0  # samples since the last average
         self._local_batch = 0
         self.model = task.build_model(ctx.seed)
         check_same_weights(self.model, ctx)
-        self._builder = create_submodel_builder(task, self.model, config.widths)
-        self._submodel = self._builder.build_submodel(config.widths[ctx.rank], config.rescale).to(ctx.device)
+        self._builder = create_submodel_builder(task, self.model, self._widths)
+        self._submodel = self._builder.build_submodel(self._widths[ctx.rank], strategy.rescale).to(ctx.device)
         self._latest_slices: dict[int, list[SubmodelSlice]] = {}
         first_slices = self._worker_slices_for_round(0)
         first_slices[ctx.rank].copy_to_submodel(self.model, self._submodel)
         self._contrastive = None
-        if config.contrastive_weight:
+        if strategy.contrastive_weight:
             self._contrastive = ModelContrastiveLoss(
-                task, self._submodel, config.contrastive_weight, config.temperature
+                task, self._submodel, strategy.contrastive_weight, strategy.temperature
             )
         self._submodel_optimizer = OptimizerStep(task, self._submodel)
         # Most optimizers start without state, but Adagrad creates its own in the constructor.
@@ -259,7 +243,7 @@ class SubmodelWorker(Stateful, Worker):
             self._initial_optimizer_state[parameter] = copy.deepcopy(state)
         self._backward = TaskBackward(task, self._submodel, scaler=self._submodel_optimizer.scaler)
         # Rescaled inputs enlarge the gradients, which would make the task's SGD learning rate too high.
-        self._gradient_scale = config.widths[ctx.rank] if config.rescale else 1.0
+        self._gradient_scale = self._widths[ctx.rank] if strategy.rescale else 1.0
         self._trainable = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
         self._exchange = OverlapExchange(ctx, sum(parameter.numel() for parameter in self._trainable.values()))
         self.notes = (self._describe_slice_sizes(first_slices), *self._builder.rejected)
@@ -294,7 +278,7 @@ class SubmodelWorker(Stateful, Worker):
         self._num_steps += 1
         self._round_samples += batch.num_samples
         self._local_batch = batch.num_samples
-        if self._num_steps % self._config.period == 0:
+        if self._num_steps % self._period == 0:
             self._average_and_load_next_slice()
         return StepResult(loss.mean.item(), batch.num_samples, items=loss.items)
 
@@ -308,8 +292,8 @@ class SubmodelWorker(Stateful, Worker):
             return self._latest_slices[round_index]
         windows = {}
         for index, group in enumerate(self._builder.groups):
-            widths = [self._builder.num_kept_units(group, fraction) for fraction in self._config.widths]
-            windows[group] = self._config.windows.neuron_indices_by_worker(group.num_units, widths, index, round_index)
+            widths = [self._builder.num_kept_units(group, fraction) for fraction in self._widths]
+            windows[group] = self._windows.neuron_indices_by_worker(group.num_units, widths, index, round_index)
         slices = []
         for rank in range(self._ctx.num_workers):
             units = {group: units_by_rank[rank] for group, units_by_rank in windows.items()}
@@ -321,7 +305,7 @@ class SubmodelWorker(Stateful, Worker):
     def _average_and_load_next_slice(self) -> None:
         """Average the sub-models where they overlap, and load this worker's next slice."""
         rank = self._ctx.rank
-        round_index = (self._num_steps - 1) // self._config.period
+        round_index = (self._num_steps - 1) // self._period
         slices = self._worker_slices_for_round(round_index)
         next_slices = self._worker_slices_for_round(round_index + 1)
         own_slice = slices[rank]
@@ -333,7 +317,7 @@ class SubmodelWorker(Stateful, Worker):
             next_positions = self._flat_positions(next_slices)
             own_values = flat[positions[rank]]
 
-        self._exchange.average(flat, positions, next_positions, weight=self._round_samples / self._config.period)
+        self._exchange.average(flat, positions, next_positions, weight=self._round_samples / self._period)
 
         with untimed():
             if self._contrastive:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -117,11 +118,4 @@ class OSDPClaims(Claims):
 def _search_max_replication_that_fits(sharded: Parallel, evaluator: LayoutEvaluator) -> None:
     """Bisect for the most replicated layout that fits. The evaluator remembers the fastest of those that it sees."""
     layouts = PartiallyReplicatedLayouts(sharded, evaluator.workload, evaluator.placement)
-    low = 0
-    high = len(layouts)
-    while low < high:
-        middle = (low + high) // 2
-        if evaluator.fits_in_memory(layouts[middle]):
-            low = middle + 1
-        else:
-            high = middle
+    bisect_left(layouts, True, key=lambda layout: not evaluator.fits_in_memory(layout))

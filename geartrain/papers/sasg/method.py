@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.comm.averaging.flat_tensors import gradient_or_zeros
 from geartrain.comm.codecs.base import Codec, CodecState, Payload, pack_bytes, unpack_bytes
 from geartrain.comm.codecs.dense import Dense
 from geartrain.comm.codecs.error_feedback import ErrorFeedback
@@ -312,7 +313,7 @@ class SASGHooks(GradientSyncHooks):
             self._loop.recompute_gradients()
             flats = []
             for layout in self._layouts:
-                flat = torch.cat([_flat_gradient(parameter) for parameter in layout.parameters])
+                flat = torch.cat([gradient_or_zeros(parameter).detach().reshape(-1) for parameter in layout.parameters])
                 flats.append(flat.mul_(self._weight))
             return flats
         finally:
@@ -398,12 +399,6 @@ class SASGHooks(GradientSyncHooks):
         if self._has_dedicated_server:
             self._send_to_server(_GradientUploadStatus.SHUTDOWN)
         super().close()
-
-
-def _flat_gradient(parameter: Tensor) -> Tensor:
-    if parameter.grad is None:
-        return torch.zeros_like(parameter).reshape(-1)
-    return parameter.grad.detach().reshape(-1)
 
 
 def _squared_norm(tensors: Iterable[Tensor]) -> float:

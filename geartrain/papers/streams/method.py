@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -154,14 +155,8 @@ class Streams(CostBasedChoice, AccumulationOptions, Strategy):
             high *= 2
             if high > MAX_INT_OPTION:
                 return None
-        low = high // 2
-        while high - low > 1:
-            middle = (low + high) // 2
-            if drops_data(middle):
-                low = middle
-            else:
-                high = middle
-        return max(high, placement.num_workers)
+        smallest = bisect_left(range(high), True, lo=high // 2 + 1, key=lambda batch: not drops_data(batch))
+        return max(smallest, placement.num_workers)
 
     def busy_step_cost(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         """Return the cost of a step, assuming that data is always available."""

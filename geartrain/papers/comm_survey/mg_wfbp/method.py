@@ -238,7 +238,8 @@ class _GradientFusionProfiler:
 
         layouts = []
         for positions in merge_gradients(delays, nbytes, min_seconds, max_seconds):
-            layouts += _split_by_dtype_and_device([self._order[position] for position in positions])
+            # `bucket_layouts` expects the order of forward, and splits the group by dtype and device.
+            layouts += bucket_layouts([self._order[position] for position in reversed(positions)], None)
         for parameter in self._empty:
             layouts.append(_single_bucket_layout([parameter]))
         return layouts
@@ -267,14 +268,6 @@ class _GradientFusionProfiler:
 def _single_bucket_layout(parameters: Sequence[nn.Parameter]) -> BucketLayout:
     numel = sum(parameter.numel() for parameter in parameters)
     return BucketLayout(tuple(parameters), boundaries=(0, numel))
-
-
-def _split_by_dtype_and_device(parameters: Sequence[nn.Parameter]) -> list[BucketLayout]:
-    """Return one bucket layout per dtype and device, keeping the parameter order."""
-    kinds: dict[tuple[torch.dtype, torch.device], list[nn.Parameter]] = {}
-    for parameter in parameters:
-        kinds.setdefault((parameter.dtype, parameter.device), []).append(parameter)
-    return [_single_bucket_layout(members) for members in kinds.values()]
 
 
 class _SkipEmptyBucketsReducer(AsyncGradReducer):

@@ -29,6 +29,7 @@ from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import REQUEST_LOG_NAME, CoordinationMessage
 from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.requests import LeftLoop
 from geartrain.training.task.batch import Batches
@@ -261,12 +262,14 @@ class _OffloadedOptimizerStep(OptimizerStep):
         step_optimizer_on_host(self.optimizer)
 
 
-class _OffloadedModelWorker(Worker):
+class _OffloadedModelWorker(Stateful, Worker):
     """Steps an offloaded model's optimizer on the CPU, once the devices have run forward and backward.
 
     Attributes:
         is_update_deterministic: Whether the first optimizer step drew no random numbers, or None before it.
     """
+
+    saved = ("model", "_optimizer")
 
     @untimed()
     def __init__(self, task: Task, seed: int, offloaded: OffloadedModel, wait_for_update: Callable[[], None]) -> None:
@@ -317,10 +320,3 @@ class _OffloadedModelWorker(Worker):
             self.is_update_deterministic = peek_random_numbers() == before
         step.rng_states.append(get_global_rng_state())
         offloaded.write_shared_value("step", step)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"model": self.model_state_dict(), "optimizer": self._optimizer.state_dict()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.model.load_state_dict(state["model"])
-        self._optimizer.load_state_dict(state["optimizer"])
