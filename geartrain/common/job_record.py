@@ -243,15 +243,20 @@ class Event(Message):
     device: str = ""
 
     def __str__(self) -> str:
-        verbs = {
-            "evicted": "was evicted",
-            "repaired": "is being repaired",
-            "rejected": "had its update rejected",
-            "restored": "restored the job's record",
-            "rolled back": "rolled the job back",
-        }
-        text = f"{self.name} {verbs.get(self.kind, self.kind)} after step {self.step}"
+        text = describe_event(self.name, self.kind, self.step)
         return f"{text}: {self.detail}" if self.detail else text
+
+
+def describe_event(name: str, kind: str, step: int) -> str:
+    """Return an event of the node `name` as text, as in "laptop failed after step 40"."""
+    verbs = {
+        "evicted": "was evicted",
+        "repaired": "is being repaired",
+        "rejected": "had its update rejected",
+        "restored": "restored the job's record",
+        "rolled back": "rolled the job back",
+    }
+    return f"{name} {verbs.get(kind, kind)} after step {step}"
 
 
 class JobRecord(Message):

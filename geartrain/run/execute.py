@@ -210,6 +210,7 @@ def _train(
     if not prepared.choice:
         trainer = replace(trainer, hint_after=_HINT_AFTER_SECONDS)
     result = initial_result(setup, run, options, startup, prepared)
+    result = result.replace(startup_notes=result.notes)
     with start_run(run, trainer, result, options, startup, callbacks) as trainer:
         try:
             record = run_ranks(run, trainer, backend, options, folder if options.keep_model else None)

@@ -189,4 +189,6 @@ class ElasticWorkSource(WorkSource):
             )
         if record.dropped_samples > 0:
             notes.append(f"the job dropped {record.dropped_samples} sample(s) that their nodes did not deliver")
+        elif any(event.kind == "failed" for event in self._loop.history.events):
+            notes.append("the job dropped no samples")
         return notes

@@ -28,7 +28,7 @@ FIRST_LINES = {
     "predict --workload alexnet --gpu t4 --workers 1 --batch 8192": "(?s)Does not fit.*--micro-batch",
     f"predict {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
     f"plan {DIGITS} --workers 1 --batch 8": "About ",
-    f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: accuracy",
+    f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: .* accuracy",
     "check --task digits --steps 2": r"\d+ checks passed",
     "reproduce --list": "42 papers",
     "calibrate --engine simulated --cluster ethernet-1g --workers 2 --quick": "Links: ",

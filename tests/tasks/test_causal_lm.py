@@ -15,6 +15,7 @@ import geartrain as gt
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.tasks.causal_lm.records import read_records
 from geartrain.tasks.registry import get_task
+from geartrain.training.checkpoint.final_model import save_model
 from tests.cli.calls import run_cli
 from tests.tasks.chats import CHAT_MODEL, capital_chats
 
@@ -90,6 +91,21 @@ CHAT_TEMPLATE = (
     "{% if add_generation_prompt %}assistant {% endif %}"
 )
 CHAT_WORDS = ["<end>", "user", "assistant", "system", "?", *sorted(set(SENTENCE.split()))]
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize("targets", ["all-linear", "c_attn"])
+def test_gpt2_with_lora_gives_the_libraries_no_reason_to_warn(targets, tiny_model, text, tmp_path, monkeypatch):
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    GPT2LMHeadModel(GPT2Config(vocab_size=10, n_embd=8, n_layer=1, n_head=1)).save_pretrained(tiny_model)
+    task = get_task(f"causal-lm:model={tiny_model},data={text},seq_len={SEQ_LEN},lora_rank=2,lora_targets={targets}")
+    model = task.build_model(0)
+    assert model.loss_type == "ForCausalLM"
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    model.peft_config["default"].base_model_name_or_path = "on-the/hub"
+    save_model(task, model, tmp_path / "adapters")
 
 
 def save_chat_model(folder, config=None):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import shlex
 import signal
+import time
+from contextlib import closing
 from types import FrameType
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,15 +14,24 @@ import typer
 
 import geartrain
 from geartrain.cli.command import CommandSpec
+from geartrain.cli.output import print_text
 
 if TYPE_CHECKING:
     from geartrain.runtime.elastic.server import JobServer
+
+logger = logging.getLogger(__name__)
+
+_POLL_SECONDS = 0.5
 
 HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain serve --address vm.example.org:4222 --out job\n\n"
     "geartrain serve --address 192.168.1.20:4222 --out job --min-nodes 2"
 )
+
+
+class _Terminated(BaseException):
+    """Raised on SIGTERM. It is not an `Exception`, which `serve` would take for a fault in its reporting."""
 
 
 def serve(
@@ -40,13 +52,40 @@ def serve(
     try:
         with geartrain.serve(address, out, min_nodes=min_nodes) as server:
             typer.echo(_describe(server))
+            try:
+                _print_changes(server)
+            except Exception as error:  # leaving this block would stop the server, and with it all nodes
+                logger.warning("The server is still running, but no longer reports on the job: %s", error)
             server.wait()
+    except _Terminated:
+        return
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
 
 
 def _exit_normally(signum: int, frame: FrameType | None) -> None:
-    raise typer.Exit
+    raise _Terminated
+
+
+def _print_changes(server: JobServer) -> None:
+    """Print the job's events and changes of state for as long as the server runs."""
+    from geartrain.runtime.elastic.observer import JobObserver
+    from geartrain.runtime.elastic.status import JobStatus
+
+    previous = JobStatus(state="not started")
+    has_old_events = server.is_resumed
+    with closing(JobObserver(server.local_invite)) as observer:
+        while server.is_running:
+            time.sleep(_POLL_SECONDS)
+            current = observer.poll()
+            if current is None:
+                continue
+            if has_old_events:
+                previous = JobStatus(state="not started", events=current.events)
+                has_old_events = False
+            for line in current.changes_since(previous):
+                print_text(line)
+            previous = current
 
 
 def _describe(server: JobServer) -> str:
@@ -61,7 +100,7 @@ def _describe(server: JobServer) -> str:
         advice = f"The invite has changed. Copy {invite} to each node again."
     else:
         advice = "The invite is unchanged, and running nodes reconnect by themselves."
-    return f"{headline}\n\n{advice}\n\n  geartrain train ... --join {invite}\n  geartrain status {invite}"
+    return f"{headline}\n\n{advice}\n\n  geartrain train ... --join {invite}\n  geartrain status {invite}\n"
 
 
 COMMAND = CommandSpec(

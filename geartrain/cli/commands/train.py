@@ -99,6 +99,7 @@ def train(
     import_torch_with_gc_paused()
     from geartrain.cli.output import print_json, print_notes, print_text
     from geartrain.run.resume import describe_interruption
+    from geartrain.training.results.run_result import RunResult
 
     def command() -> Any:
         reject_engine_under_launcher(options["engine"])
@@ -110,6 +111,8 @@ def train(
     def show(result: Any) -> int:
         if as_json:
             print_json(result.as_json())
+        elif isinstance(result, RunResult):
+            print_text(str(result.without_startup_text()))
         else:
             print_text(str(result))
         return 1 if getattr(result, "errors", None) else 0

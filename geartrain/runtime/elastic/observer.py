@@ -45,7 +45,7 @@ class JobObserver:
     def read(self) -> JobStatus:
         """Return the current status. It raises the same errors as `status`."""
         begin = time.monotonic()
-        while (current := self._try_to_read()) is None:
+        while (current := self.poll()) is None:
             problem = self._client.error
             limit = _TIMEOUT_SECONDS if problem is None else _UNREACHABLE_SECONDS
             if time.monotonic() - begin > limit:
@@ -60,7 +60,12 @@ class JobObserver:
         """Disconnect."""
         self._client.close()
 
-    def _try_to_read(self) -> JobStatus | None:
+    def poll(self) -> JobStatus | None:
+        """Return the current status without waiting, or None while it is unknown.
+
+        Raises:
+            ConfigurationError: If the server rejects the invite, or the job's record is invalid.
+        """
         entry = self._client.read()
         if entry is None or not self._peers.has_discovered_all():
             return None

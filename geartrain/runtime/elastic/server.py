@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn, Self
 
@@ -147,6 +148,19 @@ class JobServer:
             self.invite.write(self.invite_path)
             self._cleanup = cleanup.pop_all()
         atexit.register(self.stop)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the `nats-server` process is alive."""
+        return self._process.poll() is None
+
+    @property
+    def local_invite(self) -> Invite:
+        """The invite for this machine, which may be unable to reach its own public address from behind NAT."""
+        host, port = split_address(self.listen_address)
+        if host == _ALL_INTERFACES:
+            host = "127.0.0.1"
+        return replace(self.invite, servers=(f"{host}:{port}",))
 
     def wait(self) -> NoReturn:
         """Block for as long as the server runs. Raises `RunError` if it ends."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
@@ -100,6 +101,28 @@ class JobStatus:
         for event in self.events if details else self.events[-_SHOWN_EVENTS:]:
             yield Paragraph(event, "dim")
 
+    def changes_since(self, previous: JobStatus) -> list[str]:
+        """Return a line for each event that `previous` lacks, and one more if the job's state has changed."""
+        lines = []
+        known = Counter(previous.events)  # a node can join or fail twice after the same step
+        for event in self.events:
+            if known[event] > 0:
+                known[event] -= 1
+            else:
+                lines.append(f"Node {event}")
+        if self.state != previous.state:
+            lines.append(self._describe_state())
+        return lines
+
+    def _describe_state(self) -> str:
+        if self.state == "finished":
+            return f"The job finished after step {self.step}. Stop the server once all nodes have exited."
+        if self.state == "failed":
+            return f"The job failed after step {self.step}: {self.failure}"
+        if self.state == "stopped":
+            return f"The job stopped after step {self.step}, because no node is connected."
+        return f"The job is {self.state}."
+
     def __repr__(self) -> str:
         return escape_control_characters(as_text(self.display_items()))
 
@@ -109,12 +132,12 @@ class JobStatus:
         parts = [self.name]
         if self.state != "training":
             parts.append(self.state)
-        if self.epoch is not None and self.epochs is not None and self.epochs >= 1:
-            parts.append(f"epoch {self.epoch:.1f}/{round(self.epochs, 1):g}")
-        elif self.steps is not None:
+        if self.steps is not None:
             parts.append(f"step {self.step}/{self.steps}")
         else:
             parts.append(f"step {self.step}")
+        if self.epoch is not None and self.epochs is not None and self.epochs >= 1:
+            parts.append(f"epoch {self.epoch:.1f}/{round(self.epochs, 1):g}")
         if self.loss is not None:
             parts.append(f"loss {format_metric(self.loss)}")
         if self.seconds_left is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -69,6 +68,7 @@ class CausalLM(Task):
     name = "causal-lm"
     source = "your model and data: causal-lm:model=NAME,data=FILE"
     batch_per_worker = 8
+    keeps_vocabulary = True
 
     model: str = field(default="", metadata={"downloads": True})
     data: str = ""
@@ -259,6 +259,9 @@ class CausalLM(Task):
             prepare_quantized_layers(model)
         else:
             model = self._from_pretrained("AutoModelForCausalLM", dtype=dtype)
+        if getattr(model, "loss_type", None) is None:
+            # Transformers infers it from the class name, and warns of older names such as GPT2LMHeadModel.
+            vars(model)["loss_type"] = "ForCausalLM"
         if self.lora_rank:
             model = self._add_adapters(model)
         return model.train()
@@ -275,14 +278,13 @@ class CausalLM(Task):
             "lora_alpha": self.lora_alpha or 2 * self.lora_rank,
             "lora_dropout": self.lora_dropout,
             "target_modules": targets,
+            "fan_in_fan_out": _has_transposed_weights(model, targets),
         }
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT sets it by itself for GPT-2's layers
-            try:
-                adapted: nn.Module = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", **options))
-            except ValueError as error:
-                reason = str(error).partition("\n")[0]
-                raise TaskError(f"causal-lm: PEFT rejects lora_targets={self.lora_targets}: {reason}") from error
+        try:
+            adapted: nn.Module = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", **options))
+        except ValueError as error:
+            reason = str(error).partition("\n")[0]
+            raise TaskError(f"causal-lm: PEFT rejects lora_targets={self.lora_targets}: {reason}") from error
         return adapted
 
     def _check_lora_targets(self, model: nn.Module, targets: list[str]) -> None:
@@ -316,6 +318,18 @@ class CausalLM(Task):
 
 def _has_matrix(module: nn.Module) -> bool:
     return any(parameter.dim() > 1 for parameter in module.parameters(recurse=False))
+
+
+def _has_transposed_weights(model: nn.Module, targets: str | list[str]) -> bool:
+    """Return whether LoRA adapts `Conv1D` layers, as in GPT-2, whose weights have the shape (inputs, outputs)."""
+    from transformers.pytorch_utils import Conv1D
+
+    for name, module in model.named_modules():
+        if not isinstance(module, Conv1D):
+            continue
+        if targets == "all-linear" or any(f".{name}".endswith(f".{target}") for target in targets):
+            return True
+    return False
 
 
 def _token_loss(model: nn.Module, batch: dict[str, Tensor]) -> tuple[Tensor, Tensor]:

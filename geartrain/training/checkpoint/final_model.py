@@ -230,7 +230,11 @@ def save_model(
         save_pretrained = getattr(model, "save_pretrained", None)
         try:
             if callable(save_pretrained):
-                save_pretrained(str(folder))
+                options = {}
+                if task.keeps_vocabulary and hasattr(model, "peft_config"):
+                    # PEFT would ask the Hub for the original vocabulary size, and warn on a node that is offline.
+                    options["save_embedding_layers"] = False
+                save_pretrained(str(folder), **options)
                 _add_base_weights(task, model, folder, rebuilt, lazy=lazy)
             elif any(not isinstance(value, Tensor) or value.is_sparse for value in model.state_dict().values()):
                 with (folder / "model.pt").open("wb") as file:  # safetensors stores only dense tensors

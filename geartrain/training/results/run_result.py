@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, Self
 from pydantic import Field, PrivateAttr
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.job_record import describe_event
 from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better, summarize_metrics
 from geartrain.common.number_format import format_metric, format_metrics
 from geartrain.common.output_files import write_files_into_folder
 from geartrain.common.result import Paragraph, load_renderer
-from geartrain.common.terminal_text import wrap_text
+from geartrain.common.terminal_text import escape_control_characters, wrap_text
 from geartrain.common.units import format_time
 from geartrain.training.core.adaptation import StrategyChange
 from geartrain.training.results.forecast import Forecast
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
 ONE_WORKER = "one worker"
 """The strategy name of the single-worker baseline of a comparison that does not include `single`."""
 
-_MAX_SHOWN_CHANGES = 2
+_MAX_SHOWN_FAULTS = 2
 
 
 class ModelSource(Protocol):
@@ -169,6 +171,7 @@ class RunResult(FieldGroup):
         interrupted: Whether the run ended, or never started, because the comparison was stopped.
         resumed_from: The step of the checkpoint that the run resumed from, or None.
         notes: All remarks on the run, e.g. about a damaged checkpoint that was skipped.
+        startup_notes: The notes that `train` had before its first step. Empty in a result that is read from a file.
         warnings: The notes that qualify the first line of `train` or the verdict of `compare`. For example, the model
             may differ from that of a plain loop, steps learned nothing, or a target was judged inexactly.
         exact_as: The strategy with the options that it chose, if these make it exact although its `effect` is not.
@@ -209,10 +212,11 @@ class RunResult(FieldGroup):
     versions: dict[str, str] = Field(default_factory=dict)
     files: dict[Literal["steps.jsonl", "trace.json.gz"], str] = Field(default_factory=dict)
 
-    # These are not saved: a folder may be moved, and the baseline is another run.
+    # These are not saved: a folder may be moved, the baseline is another run, and the rest describe one call.
     out: Path | None = Field(default=None, exclude=True)
     baseline: Baseline | None = Field(default=None, exclude=True)
     from_cache: bool = Field(default=False, exclude=True)
+    startup_notes: tuple[str, ...] = Field(default=(), exclude=True)
 
     _trained_model: ModelSource | None = PrivateAttr(default=None)
     _best_model: ModelSource | None = PrivateAttr(default=None)
@@ -448,7 +452,10 @@ class RunResult(FieldGroup):
             return f"Training {self.setup.task} ended after {self.steps} step(s): {self.error}"
         text = f"Trained {self.setup.task} for {self.steps} step(s)"
         if self.quality.metric is not None:
-            text += f": {self.quality.metric_name} {format_metric(self.quality.metric)}"
+            name = self.quality.metric_name
+            if name != TRAINING_SET_LOSS:
+                name = f"evaluation {name}"
+            text += f": {name} {format_metric(self.quality.metric)}"
         if self.warnings:
             text += f", with {len(self.warnings)} warning(s)"
         return text
@@ -469,16 +476,20 @@ class RunResult(FieldGroup):
         if self.nodes.job_events:
             workers = f"an elastic job ({workers} on this node)"
         fields.append(("Run", f"{setup.label} on {workers}, global batch {setup.batch}"))
+        if self.nodes.job_events:
+            fields.append(("Nodes", self._describe_job_events()))
         # The speed and the quality that were expected of the first choice no longer hold after a change.
         fields += [(label, text) for label, text in self.choice.items() if label == "Chose" or not self.changes]
-        if len(self.changes) > _MAX_SHOWN_CHANGES:
-            fields.append(("Changed", f"{len(self.changes)} times, of which these were the last:"))
-        fields += [("Changed", str(change)) for change in self.changes[-_MAX_SHOWN_CHANGES:]]
         if self.changes:
-            fields += [("Baseline", self.changes[-1].baseline), ("Quality", self.changes[-1].quality)]
+            change = self.changes[-1]
+            text = str(change)
+            if len(self.changes) > 1:
+                text = f"{len(self.changes)} times, most recently {change}"
+            fields += [("Changed", text), ("Baseline", change.baseline), ("Quality", change.quality)]
         if setup.has_clients and setup.steps_per_period > 1:
             fields.append(("Rounds", self._describe_rounds()))
-        if quality.metrics.keys() - {TRAINING_SET_LOSS}:
+        is_in_headline = len(quality.metrics) == 1 and not self.error
+        if quality.metrics.keys() - {TRAINING_SET_LOSS} and not is_in_headline:
             fields.append(("Metrics", f"{format_metrics(quality.metrics)} on the evaluation data"))
         replicas = quality.replica_metrics.get(self.steps, {}).get(quality.metric_name)
         if replicas:
@@ -501,6 +512,27 @@ class RunResult(FieldGroup):
         for rank, reason in self.nodes.lost_workers.items():
             fields.append(("Note", f"worker {rank} {reason}; the others continued without it"))
         return [Paragraph(text, label=label) for label, text in fields]
+
+    def without_startup_text(self) -> Self:
+        """Return a copy to print after the progress display, which began with `startup_notes` and `choice`.
+
+        It still names the chosen strategy, and keeps all `warnings`, because they qualify the result.
+        """
+        notes = tuple(note for note in self.notes if note not in self.startup_notes)
+        choice = {}
+        if self.chosen is not None:
+            choice["Chose"] = self.chosen
+        return self.replace(notes=notes, choice=choice)
+
+    def _describe_job_events(self) -> str:
+        """Count the events by kind, and name only the latest faults, since a long job may have hundreds."""
+        events = self.nodes.job_events
+        counts = Counter(event["kind"] for event in events)
+        parts = [", ".join(f"{count} {kind}" for kind, count in counts.items())]
+        faults = [event for event in events if event["kind"] in ("failed", "evicted", "rejected", "rolled back")]
+        for event in faults[-_MAX_SHOWN_FAULTS:]:
+            parts.append(describe_event(event["name"], event["kind"], event["step"]))
+        return escape_control_characters("; ".join(parts))  # other nodes have chosen the names
 
     def _describe_rounds(self) -> str:
         fields = self.setup.config.get("strategy_fields", {})

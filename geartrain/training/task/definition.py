@@ -137,6 +137,7 @@ class Task(CloudpickleMixin):
         is_timing_only: Whether the task replays the costs of a model in a simulation, and has no weights or data.
         takes_user_model: Whether a subclass in geartrain gets its model and loss from the user, as `Task` itself does.
         quantized: Whether frozen weights are stored in 4 bits. Such a model cannot be split across workers.
+        keeps_vocabulary: Whether pretrained embeddings are never resized, so that PEFT adapters are saved without them.
         notes: Warnings about the data, such as truncated samples, which are shown before training.
         batch_per_worker: The default local batch size.
         lr_scale: Multiplier of all scheduled learning rates; see `with_lr_scale`.
@@ -151,6 +152,7 @@ class Task(CloudpickleMixin):
     is_timing_only = False
     takes_user_model: bool = False
     quantized = False
+    keeps_vocabulary: bool = False
     notes: tuple[str, ...] = ()
     batch_per_worker: int = DEFAULT_BATCH_PER_WORKER
     lower_is_better: frozenset[str] = frozenset(

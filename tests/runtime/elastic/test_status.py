@@ -6,10 +6,12 @@ import pty
 import subprocess
 import sys
 from contextlib import closing
+from unittest.mock import MagicMock
 
 import pytest
 
 import geartrain as gt
+from geartrain.cli.commands import serve
 from geartrain.common.errors import RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, State
 from geartrain.runtime.elastic import observer
@@ -59,6 +61,7 @@ def test_running_job():
         ("M3", 0, None, "disconnected", 120),
     ]
     assert json.loads(json.dumps(status.as_json()))["nodes"][0]["name"] == "pc"
+    assert {"1400/3000", "1.4/3"} <= set(str(status).splitlines()[0].split())
     assert max(map(len, str(status).splitlines())) <= 80
 
 
@@ -91,6 +94,34 @@ def test_failed_node_is_listed_until_its_machine_joins_again():
     restarted = PC.replace(id="e")
     record = record.replace(members=(PC, VM, restarted)).with_event("joined", restarted, NOW)
     assert [node.state for node in summarize(record, alive=record.members).nodes] == ["training"] * 3
+
+
+def test_each_change_is_reported_once():
+    before = summarize()
+    assert before.changes_since(before) == []
+    record = RECORD.with_event("joined", LAPTOP, NOW).with_event("failed", LAPTOP, NOW)
+    joined, failed, finished = summarize(record.replace(is_finished=True)).changes_since(before)
+    assert str(record.events[1]) in joined
+    assert str(record.events[2]) in failed
+    assert str(record.step) in finished
+    assert len(summarize(alive=()).changes_since(before)) == 1  # no node is left to record the last failure
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_serve_prints_new_events_and_outlives_a_fault_in_reporting(is_resumed, monkeypatch, capsys):
+    server = MagicMock(is_resumed=is_resumed)
+    server.__enter__.return_value = server
+    server.invite.servers = ("host:1",)
+    record = RECORD.with_event("joined", VM, NOW)
+    job_observer = MagicMock()
+    job_observer.poll.side_effect = [None, summarize(), summarize(record), summarize(record), KeyError()]
+    monkeypatch.setattr(gt, "serve", MagicMock(return_value=server))
+    monkeypatch.setattr(observer, "JobObserver", MagicMock(return_value=job_observer))
+    monkeypatch.setattr(serve, "_POLL_SECONDS", 0)
+    serve.serve("host:1", "job")
+    server.wait.assert_called_once()
+    printed = capsys.readouterr().out
+    assert [printed.count(str(event)) for event in record.events] == [0 if is_resumed else 1, 1]
 
 
 def test_names_cannot_control_the_terminal():

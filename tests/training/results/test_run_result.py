@@ -42,3 +42,27 @@ def test_only_html_needs_the_reports(monkeypatch):
     assert str(RESULT) == text
     with pytest.raises(ConfigurationError, match="reports"):
         RESULT.to_html()
+
+
+def test_final_summary_repeats_only_the_warnings_and_the_chosen_strategy():
+    result = RESULT.replace(chosen="diloco", choice={"Chose": "diloco: <time>", "Baseline": "<baseline>"})
+    result = result.replace(notes=("<early>", "<late>"), startup_notes=("<early>", "<warning>"))
+    result = result.with_warnings(["<warning>"])
+    values = ["diloco", "<late>", "<warning>", "<early>", "<time>", "<baseline>"]
+    assert [str(result).count(value) for value in values] == [1] * 6
+    assert [str(result.without_startup_text()).count(value) for value in values] == [1, 1, 1, 0, 0, 0]
+
+
+@pytest.mark.parametrize(("name", "is_held_out"), [("loss", True), ("training_set_loss", False)])
+def test_only_held_out_metrics_are_labeled_as_evaluation(name, is_held_out):
+    result = RESULT.with_quality(metrics={name: 3.25})
+    assert ("evaluation" in result.headline()) == is_held_out
+    assert str(result).count("3.25") == 1
+
+
+def test_summary_stays_short_and_names_the_last_failed_node():
+    events = [{"step": step, "kind": "failed", "name": f"spot-{step}"} for step in range(70)]
+    events += [{"step": 80, "kind": "joined", "name": "pc"}] * 90
+    text = str(RESULT.with_nodes(job_events=events))
+    assert all(value in text for value in ("70", "90", "spot-69"))
+    assert len(text.splitlines()) <= 20
