@@ -1,12 +1,13 @@
 """Generates the leaderboard's page from its records."""
 
 import math
+from collections.abc import Sequence
 from statistics import geometric_mean
 
 from geartrain.common.number_format import format_number
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard
-from geartrain.papers.shared.leaderboard.jobs import JOBS, SEEDS, Job, TrainedJob
-from geartrain.papers.shared.leaderboard.method import RankedMethod
+from geartrain.papers.shared.leaderboard.jobs import JOBS, PREDICTED_JOBS, SEEDS, TRAINED_JOBS, Job, TrainedJob
+from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.speedups import PROVISIONAL_MARK, cell_text, format_speedup
 from geartrain.papers.standings import recorded_leaderboard
 from tests.docs.markdown import generated_block, markdown_table
@@ -98,6 +99,25 @@ def job_section(board: Leaderboard, job: Job) -> list[str]:
     if refused:
         parts.append(f"These cannot run it: {', '.join(map(link, refused))}.")
     return [*parts, "<details markdown><summary>Settings</summary>", settings_table(board, job, methods), "</details>"]
+
+
+def method_tables(strategies: Sequence[str]) -> list[str]:
+    """Return the results of a paper's strategies, as captions and tables with one row per job."""
+    board = recorded_leaderboard()
+    parts = []
+    for measure, jobs in {"time to quality": TRAINED_JOBS, "predicted step time": PREDICTED_JOBS}.items():
+        headers = ["job", *(network.name for network in jobs[0].networks)]
+        for method in board.methods(jobs[0]):
+            if method.name not in strategies or method == DDP:
+                continue
+            rows = []
+            for job in jobs:
+                cells = [board.cell(method, job, network) for network in job.networks]
+                if any(cell.measurement.seconds for cell in cells):
+                    rows.append([job.name, *map(table_cell, cells)])
+            if rows:
+                parts += [f"Speedup of `{method.name}` in {measure}:", markdown_table(headers, rows)]
+    return parts
 
 
 def mean_speedup(cells: list[Cell]) -> float:

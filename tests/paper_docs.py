@@ -129,8 +129,8 @@ def comparison_section(result: Reproduction) -> list[str]:
         parts.append(markdown_table(table.headers, table.rows))
     if result.gain_plot() is not None:
         parts.append(f"<!-- gain: {result.name} -->")  # drawn by docs/paper_figures.py
-        if result.leaderboard_methods:
-            parts.append("The [leaderboard](../leaderboard.md) describes these jobs, their baselines and the marks.")
+    if tables := leaderboard_docs.method_tables(result.paper.strategies):
+        parts += [*tables, "The [leaderboard](../leaderboard.md) describes these jobs, their baselines and the marks."]
     if not parts:
         return []
     return ["### Compared with common practice", "These times are simulated or predicted.", *parts]

@@ -14,18 +14,7 @@ from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, rend
 from geartrain.common.table_format import build_table
 from geartrain.papers.readme import Fidelity, read_readme
 from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN, ClaimCheck, Effect
-from geartrain.papers.shared.findings import (
-    BarPlot,
-    Findings,
-    LinePlot,
-    PaperSetting,
-    Payoff,
-    ResultTable,
-    TodayComparison,
-)
-from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
-from geartrain.papers.shared.leaderboard.speedups import speedup_charts
-from geartrain.papers.standings import recorded_leaderboard
+from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, PaperSetting, ResultTable, TodayComparison
 from geartrain.reports.charts import GRAY_PALETTE_INDEX, LineSeries, bar_chart, line_chart, stack_charts
 from geartrain.reports.figure import Figure
 from geartrain.reports.renderer import FigureError
@@ -137,19 +126,6 @@ class Reproduction(Result):
         return f"{self.paper.short_title}: {self.effect_with_scope}. Fidelity: {self.fidelity}."
 
     @property
-    def payoff(self) -> Payoff | None:
-        """Where the method beats what people run today on a job of its own, if the experiment has compared them."""
-        today = self.findings.today
-        return today.payoff if isinstance(today, TodayComparison) else None
-
-    @property
-    def leaderboard_methods(self) -> list[RankedMethod]:
-        """The paper's strategies that take part in the leaderboard."""
-        board = recorded_leaderboard()
-        methods = dict.fromkeys([*board.trained, *board.predicted])
-        return [method for method in methods if method.name in self.paper.strategies]
-
-    @property
     def when_to_use(self) -> str:
         """The paragraph of the paper's README on the jobs that the method suits, and its limits."""
         return read_readme(self.name).when_to_use
@@ -204,19 +180,14 @@ class Reproduction(Result):
         return Figure(chart)
 
     def gain_plot(self) -> Figure | None:
-        """Return the figure of the speedups over common practice, or None if there are no numbers to draw."""
-        charts: dict[str, Any] = {}
-        for method in self.leaderboard_methods:
-            if method != DDP:
-                charts |= speedup_charts(recorded_leaderboard(), method)
-        if self.payoff:
-            plot = self.payoff.plot
-            level = [(self.payoff.baselines[0][0], 1.0), (self.payoff.baselines[-1][0], 1.0)]
-            today = LineSeries(name="today", points=level, color=GRAY_PALETTE_INDEX, dash=1, markers=False)
-            charts[plot.title] = line_chart([*_line_series(plot, {}), today], plot.x, plot.y)
-        if not charts:
+        """Return the figure of the speedups over common practice, or None if the experiment varied no cluster."""
+        today = self.findings.today
+        if not isinstance(today, TodayComparison) or today.payoff is None:
             return None
-        chart = stack_charts(charts)
+        plot = today.payoff.plot
+        level = [(today.payoff.baselines[0][0], 1.0), (today.payoff.baselines[-1][0], 1.0)]
+        baseline = LineSeries(name="baseline", points=level, color=GRAY_PALETTE_INDEX, dash=1, markers=False)
+        chart = stack_charts({plot.title: line_chart([*_line_series(plot, {}), baseline], plot.x, plot.y)})
         chart["padding"] = _PADDING
         return Figure(chart)
 
