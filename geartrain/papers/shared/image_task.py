@@ -9,10 +9,10 @@ from typing import ClassVar
 import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
-from torch.utils.data import Dataset, Subset
+from torch.utils.data import Dataset, TensorDataset
 
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.tasks.fashion_mnist import FashionMNIST
+from geartrain.tasks.fashion_mnist import FashionMNIST, load_split
 from geartrain.tasks.scheduled_task import ScheduledTask
 from geartrain.training.task.definition import Task
 
@@ -82,7 +82,7 @@ class ImageTask(ScheduledTask):
 
     Args:
         schedule: Maps the finished share of `decay_steps` to a factor on `lr`. Default: that of `ScheduledTask`.
-        test_samples: Evaluate only on this many of the test images.
+        train_samples, test_samples: Use only this many of the training images, and of the test images.
     """
 
     name = "images"
@@ -94,6 +94,7 @@ class ImageTask(ScheduledTask):
     momentum: float = 0.0
     weight_decay: float = 0.0
     schedule: Callable[[float], float] | None = None
+    train_samples: int | None = None
     test_samples: int | None = None
 
     def __post_init__(self) -> None:
@@ -113,10 +114,8 @@ class ImageTask(ScheduledTask):
 
     def load_images(self, split: str) -> Dataset[tuple[Tensor, ...]]:
         """Return the normalized images and the labels of "train" or "t10k"."""
-        images = FashionMNIST.load_images(split)
-        if split == "train" or self.test_samples is None:
-            return images
-        return Subset(images, range(self.test_samples))
+        count = self.train_samples if split == "train" else self.test_samples
+        return TensorDataset(*(tensor[:count] for tensor in load_split(split)))
 
     def build_scheduler(self, optimizer: torch.optim.Optimizer) -> LRScheduler:
         schedule = self.schedule
