@@ -6,6 +6,7 @@ import subprocess
 import sys
 import traceback
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -18,7 +19,8 @@ from geartrain.tasks.causal_lm.task import CausalLM
 from geartrain.tasks.registry import get_task
 from geartrain.training.checkpoint.final_model import read_final_weights
 from geartrain.training.elastic_task import check_can_join
-from geartrain.training.task import large_model, lazy_storage
+from geartrain.training.recipe import description
+from geartrain.training.task import dry_run, large_model, lazy_storage
 from tests.job_server import start_server
 from tests.tasks.test_causal_lm import random_chats, save_chat_model, write_jsonl
 
@@ -184,6 +186,21 @@ def test_4_bit_weights_train_as_in_peft_and_have_the_predicted_size(tmp_path):
 def test_invalid_frozen_dtypes_are_refused(options):
     with pytest.raises(TaskError, match="frozen_dtype"):
         CausalLM(model="model", data="data", **options)
+
+
+@pytest.mark.extended
+def test_an_elastic_node_loads_only_a_large_base_lazily_and_gets_the_same_recipe(monkeypatch, tmp_path):
+    task = make_task(tmp_path, lora_rank=8)
+    lazy_model = mock.Mock(wraps=description.lazy_model)
+    monkeypatch.setattr(description, "lazy_model", lazy_model)
+    monkeypatch.setattr(large_model, "MAX_EAGER_PARAMETERS", 0)
+    recipe = description.describe_task(task, seed=0, steps=STEPS)
+    assert any(name.startswith("checksum of the frozen") for name in recipe)
+    assert lazy_model.call_count == 0
+
+    monkeypatch.setattr(dry_run, "_MAX_PARAMETERS_FOR_DRY_RUN", 0)
+    assert description.describe_task(task, seed=0, steps=STEPS) == recipe
+    assert lazy_model.call_count == 1
 
 
 def test_a_pipeline_cannot_join_an_elastic_job():

@@ -41,6 +41,7 @@ def describe_training(task: Task, *, seed: int, steps: int | None, builds_large_
 
     Args:
         builds_large_model: Whether to build a model that is too large for a dry run, to read its frozen weights.
+            It implies that this node has memory for a whole replica.
     """
     model = cached_meta_model(task, seed)
     is_small = not is_too_large_for_dry_run(model)
@@ -49,7 +50,10 @@ def describe_training(task: Task, *, seed: int, steps: int | None, builds_large_
     if is_meta and (is_small or (has_frozen and builds_large_model)):
         if is_large_builtin(task, model):
             recipe = _describe_settings(task, model, steps)
-            if has_frozen:
+            if has_frozen and is_small and builds_large_model:
+                # Loading one weight at a time is several times slower, and this node will hold all of them anyway.
+                recipe |= describe_frozen_weights(task.build_model(seed))
+            elif has_frozen:
                 with lazy_model(cached_deferred_model(task, seed)) as model:
                     recipe |= describe_frozen_weights(model)
             return recipe

@@ -76,8 +76,11 @@ def has_coupled_loss(task: Task, model: nn.Module) -> bool:
     try:
         with isolated_evaluation(model):
             single = loss_of(read_samples(), seed=0)
-            reseeded = loss_of(read_samples(), seed=1)
             doubled = loss_of(read_samples() + read_samples(), seed=0)
+            has_changed = abs(doubled - single) > _TOLERANCE * abs(single)
+            if not has_changed:
+                return False
+            reseeded = loss_of(read_samples(), seed=1)
     except Exception:  # the loss may need gradients or training mode, and training reports any other error
         return False
-    return single == reseeded and abs(doubled - single) > _TOLERANCE * abs(single)
+    return single == reseeded

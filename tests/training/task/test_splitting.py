@@ -33,6 +33,19 @@ def test_losses_are_classified(loss):
     assert may_communicate(task, model) == (loss is logging_loss)
 
 
+@pytest.mark.parametrize(("loss", "expected_sizes"), [(mean_loss, [2, 4]), (contrastive_loss, [2, 4, 2])])
+def test_only_a_loss_that_seems_coupled_is_tested_for_randomness(loss, expected_sizes):
+    sizes = []
+
+    def counted_loss(model, indices):
+        sizes.append(len(indices))
+        return loss(model, indices)
+
+    task = make_task(counted_loss)
+    has_coupled_loss(task, task.build_model(0))
+    assert sizes == expected_sizes
+
+
 def test_declaration_replaces_the_test():
     task = make_task(contrastive_loss, coupled_loss=False)
     assert not has_coupled_loss(task, task.build_model(0))
