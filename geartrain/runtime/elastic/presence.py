@@ -56,6 +56,7 @@ class Presence(Message):
         round_id, purpose: Its open round, and what it exchanges in it.
         download, closed_uploads: Its request for the state, and the last requests that it no longer serves.
         is_choosing, measuring: Whether it needs a strategy for a job that does not exist yet, and how it finds one.
+        is_timing: Whether it still times its own step, and so cannot measure links yet.
         proposal: The batch sizes with which it would create the job.
         has_left: Whether it is about to disconnect.
     """
@@ -77,6 +78,7 @@ class Presence(Message):
     closed_uploads: tuple[Identifier, ...] = ()
     is_choosing: bool = False
     measuring: MeasuringPlan | None = None
+    is_timing: bool = False
     proposal: BatchProposal | None = None
     has_left: bool = False
 

@@ -11,6 +11,9 @@ from geartrain.runtime.elastic.transport import JobTransport
 
 _CHOICE_SECONDS = 60.0  # from the end of a measurement until its nodes have created the job
 
+_MAX_STRAGGLER_SECONDS = 10.0
+"""How long to wait for a node that still times its step. On a slow link, joining late costs the job more; chosen."""
+
 
 class JobRendezvous:
     """The first worker polls this before its node takes part in the protocol. See `Participant` for the arguments.
@@ -74,7 +77,12 @@ class JobRendezvous:
                 self._not_before = now + min(_CHOICE_SECONDS, self._timeout / 2)
             return None
 
-        nodes = sorted([own, *(peer.node for peer in others)], key=lambda node: node.id)
+        ready = [peer.node for peer in others if not peer.is_timing]
+        has_straggler = len(ready) < len(others)
+        if has_straggler and now - self._begin < min(_MAX_STRAGGLER_SECONDS, self._timeout / 4):
+            return None
+
+        nodes = sorted([own, *ready], key=lambda node: node.id)
         if nodes[0] != own or len(nodes) < self._min_nodes or now < self._not_before:
             return None
         return self._follow(MeasuringPlan(id=random_id(), nodes=tuple(nodes)))

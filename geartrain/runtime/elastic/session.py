@@ -167,6 +167,10 @@ class NodeSession(ElasticNode):
 
         return self._decide(poll).job
 
+    def announce_timing(self) -> None:
+        self._connect()
+        self._peers.announce(is_choosing=True, is_timing=True)
+
     def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
         rendezvous = self._create_rendezvous()
         try:
@@ -203,7 +207,7 @@ class NodeSession(ElasticNode):
         )
 
     def _poll_rendezvous(self, rendezvous: JobRendezvous) -> NodeDecision:
-        self._peers.announce(is_choosing=True)
+        self._peers.announce(is_choosing=True, is_timing=False)
         if not rendezvous.poll_job():
             return NodeDecision(action="wait")
         if rendezvous.job is not None:

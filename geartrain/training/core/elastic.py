@@ -206,6 +206,14 @@ class ElasticNode(ABC):
         """Return the job that is on the server, if any. Call this before `begin`. It waits for no other node."""
 
     @abstractmethod
+    def announce_timing(self) -> None:
+        """Tell other new nodes that this one is timing its step, and will then call `find_strategy_or_measure`.
+
+        They wait a few seconds for it. This returns at once, and the node connects and discovers them in the
+        background. Call `close` if the timing fails.
+        """
+
+    @abstractmethod
     def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
         """Return the strategy of the job. If there is no job yet, run `measure` on all nodes that start together.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -443,6 +444,15 @@ class _HardwareMeasurement:
     elastic: ElasticConfig | None
 
     def __call__(self, ctx: Context) -> Hardware | str:
+        if self.elastic is None:
+            return self._measure(ctx)
+        ctx.join_job(self.elastic.invite, self.elastic.timeout)
+        assert ctx.elastic is not None
+        with closing(ctx.elastic):
+            ctx.elastic.announce_timing()
+            return self._measure(ctx)
+
+    def _measure(self, ctx: Context) -> Hardware | str:
         seconds = None
         if self.times_step:
             seconds = tuple(measure_step_times(ctx, self.task, self.samples))
@@ -457,8 +467,6 @@ class _HardwareMeasurement:
             hardware = measure_hardware(ctx, members, own_seconds, self.samples, memory)
             return replace(hardware, own_rank=members.group.rank(), is_step_estimated=not self.times_step)
 
-        if self.elastic is None:
+        if ctx.elastic is None:
             return measure(Members(group=ctx.workers, nodes=ctx.nodes))
-        ctx.join_job(self.elastic.invite, self.elastic.timeout)
-        assert ctx.elastic is not None
         return ctx.elastic.find_strategy_or_measure(measure)

@@ -13,7 +13,7 @@ from torch import nn
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.job_record import JobSpec
-from geartrain.runtime.elastic import session
+from geartrain.runtime.elastic import rendezvous, session
 from geartrain.runtime.elastic.group import to_message
 from geartrain.training.core.elastic import ElasticLoop, RepeatStep
 from tests.runtime.elastic.memory import MemoryServer
@@ -266,6 +266,30 @@ def test_nodes_that_start_together_measure_together_and_later_ones_do_not(server
     assert [future.result(PATIENCE) for future in futures] == [(3, (0, 1, 2))] * 3
     SummingNode(server).totals()
     assert nodes[0].find_strategy_or_measure(measure) == "sum"
+
+
+def test_nodes_wait_for_one_that_still_times_its_step(server):
+    all_done = threading.Barrier(2, timeout=PATIENCE)
+
+    def measure(members):
+        all_done.wait()
+        return members.nodes
+
+    with closing(server.create_context().elastic) as fast, closing(server.create_context().elastic) as slow:
+        slow.announce_timing()
+        fast.announce_timing()
+        assert fast._poll_rendezvous(fast._create_rendezvous()).action == "wait"
+        futures = [in_thread(lambda node=node: node.find_strategy_or_measure(measure)) for node in (fast, slow)]
+        assert [future.result(PATIENCE) for future in futures] == [(0, 1)] * 2
+
+
+def test_a_node_that_times_its_step_for_too_long_does_not_hold_up_the_job(server, monkeypatch):
+    monkeypatch.setattr(rendezvous, "_MAX_STRAGGLER_SECONDS", 0.0)
+    with closing(server.create_context().elastic) as fast, closing(server.create_context().elastic) as slow:
+        slow.announce_timing()
+        assert fast.find_strategy_or_measure(lambda members: members.nodes) == (0,)
+        assert SummingNode(server).totals() == [expected_total(STEPS)]
+        assert slow.find_strategy_or_measure(lambda members: members.nodes) == "sum"
 
 
 def test_nodes_take_the_batch_that_was_proposed_first(server):
