@@ -143,6 +143,8 @@ def settings_table(board: Leaderboard, job: Job, methods: list[RankedMethod]) ->
             if not measurement.seconds:
                 continue
             setting = f"<code>{breakable(measurement.strategy)}</code>"
+            if measurement.unused_workers:
+                setting += f" on {job.workers - measurement.unused_workers} of {job.workers} workers"
             if isinstance(job, TrainedJob):
                 setting += f", batch {measurement.batch}, learning rate &times;{measurement.lr_scale:g}"
             networks_by_setting.setdefault(setting, []).append(network.name)

@@ -26,6 +26,7 @@ class Measurement:
         seconds: The time to the target for each seed, up to the first that missed it, which has None. For a predicted
             job, the time of one step.
         exact_steps: For exact training, the steps to the target for each seed. All exact methods share these.
+        unused_workers: How many of the job's workers `auto` left out.
         failure: Why the method cannot run the job.
         is_provisional: Whether the setting has yet to be compared with all its neighbors.
     """
@@ -35,6 +36,7 @@ class Measurement:
     lr_scale: float = 1.0
     seconds: Sequence[float | None] = ()
     exact_steps: Sequence[float] = ()
+    unused_workers: int = 0
     failure: str = ""
     is_provisional: bool = False
 

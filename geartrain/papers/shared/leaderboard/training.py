@@ -99,6 +99,8 @@ class CellTrainer:
         timed = self._time_steps(setting)
         strategy = timed.setup.strategy if self._is_exact else setting.strategy
         measurement = Measurement(strategy=timed.chosen or strategy, batch=setting.batch, lr_scale=setting.lr_scale)
+        if timed.chosen:
+            measurement = replace(measurement, unused_workers=self.job.workers - len(timed.nodes.ranks))
         recorded = self.exact_steps.get((setting.batch, setting.lr_scale))
         if timed.is_exact and recorded:
             return replace(measurement, seconds=[steps * _step_time(timed) for steps in recorded], exact_steps=recorded)
