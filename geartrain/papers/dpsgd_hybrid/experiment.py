@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from statistics import fmean
 
-from geartrain.papers.shared.checks import claimed, inconclusive
+from geartrain.papers.shared.checks import claimed
+from geartrain.papers.shared.cifar_models import cifar_resnet18
 from geartrain.papers.shared.cpu_clusters import xeon_machines
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
-from geartrain.papers.shared.lab import Lab
+from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 
 # All of these are our choices. For T updates, the theory allows T^(1/4) cores and T^(1/2) machines.
@@ -24,7 +25,7 @@ RECIPE = PaperRecipe(
     batch=16 * LOCAL_BATCH,
     cluster=MULTICORE,
     methods={
-        BOTH: Method("dpsgd_hybrid"),
+        BOTH: Method("dpsgd_hybrid", stops_at_target=True),
         "4 cores": Method("dpsgd_hybrid", workers=4, batch=4 * LOCAL_BATCH, stops_at_target=True),
         "4 machines": Method(
             "dpsgd_hybrid", workers=4, batch=4 * LOCAL_BATCH, cluster=SINGLE_CORE, stops_at_target=True
@@ -36,18 +37,21 @@ RECIPE = PaperRecipe(
     sources=Sources(figures="none that we could read"),
 )
 
-SHORT_STEPS = "our model's steps are too short to gain time over a network"
-
 
 def run(lab: Lab) -> Findings:
-    """Train with more cores, more machines, and both. The times are those of the simulated training itself."""
+    """Train with more cores, more machines, and both, and time each of these settings for ResNet-18."""
+    lab.use_seeds(6)
     outcome = run_recipe(lab, RECIPE)
-    outcome.step_times = {name: runs.step_time for name, runs in outcome.runs.items()}
+    for name, method in RECIPE.methods.items():
+        workers = outcome.runs[name].runs[0].setup.workers
+        cluster = method.cluster or MULTICORE
+        job = FullSizeJob(workload=cifar_resnet18(), cluster=cluster, workers=workers, batch=workers * LOCAL_BATCH)
+        outcome.step_times[name] = lab.simulate(job, method.strategy, lab.pick(short=2, default=12)).step_time
     outcome.give_equal_time(lab, "4 cores", "4 machines")
     one_level = min("4 cores", "4 machines", key=lambda name: fmean(outcome.seconds(name)))
     checks = [
-        inconclusive(outcome.check_speedup(lab, BOTH, one_level, None), SHORT_STEPS),
+        outcome.check_speedup(lab, BOTH, one_level, None),
         claimed("speed", outcome.check_speedup(lab, "4 cores", "1 core", None)),
-        claimed("speed", inconclusive(outcome.check_speedup(lab, "4 machines", "1 core", None), SHORT_STEPS)),
+        claimed("speed", outcome.check_speedup(lab, "4 machines", "1 core", None)),
     ]
     return Findings(checks=checks, tables=outcome.tables(), plots=[outcome.plot()])
