@@ -173,4 +173,7 @@ def paper_page(result: Reproduction) -> str:
 
 
 def result_table(table: ResultTable) -> str:
-    return f"{table.title}:\n\n{markdown_table(table.headers, table.rows)}"
+    """Return a table without its empty columns, which would crowd the others on a phone."""
+    columns = [column for column in zip(table.headers, *table.rows, strict=True) if set(column[1:]) != {"-"}]
+    headers, *rows = zip(*columns, strict=True)
+    return f"{table.title}:\n\n{markdown_table(headers, rows)}"
