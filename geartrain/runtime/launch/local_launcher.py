@@ -26,7 +26,7 @@ from typing import Any
 from geartrain.common.data_pickler import DataPickler
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
-from geartrain.common.os_features import require_posix
+from geartrain.common.os_features import IS_POSIX, require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.runtime.launch.child_processes import (
     ChildProcess,
@@ -235,6 +235,18 @@ def start_fork_server() -> None:
         resource_tracker.ensure_running()  # else the server starts it, which lets SIGINT through
     with _block_signal(signal.SIGINT), configure_child_interpreters():
         forkserver.ensure_running()
+
+
+def _forget_parents_fork_server() -> None:
+    """Let a forked process start its own server. Python would wait for the inherited one, which is not its child."""
+    server = vars(forkserver)["_forkserver"]
+    if server._forkserver_pid is not None:
+        os.close(server._forkserver_alive_fd)
+        server.__init__()
+
+
+if IS_POSIX:
+    os.register_at_fork(after_in_child=_forget_parents_fork_server)
 
 
 @contextmanager

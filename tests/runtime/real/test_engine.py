@@ -1,5 +1,7 @@
 """Tests of the real engine's collectives, context and logs."""
 
+import gc
+import multiprocessing
 import os
 import threading
 from functools import partial
@@ -24,6 +26,21 @@ def run(main, workers: int = 2, services: int = 0, **options) -> RunRecord:
     return RealEngineAdapter(RealEngine()).run(
         main, load_cluster("ethernet-1g"), workers=workers, services=placements, **options
     )
+
+
+@pytest.mark.extended
+def test_a_forked_process_starts_its_own_ranks():
+    def run_in_child():
+        gc.freeze()  # collecting what earlier tests have left, such as a process group, would hang after a fork
+        assert run(programs.parent_process).results != servers
+
+    servers = run(programs.parent_process).results
+    child = multiprocessing.get_context("fork").Process(target=run_in_child)
+    child.start()
+    child.join(120)
+    child.kill()
+    assert child.exitcode == 0
+    assert run(programs.parent_process).results == servers
 
 
 def test_collectives_compute_and_are_recorded():
