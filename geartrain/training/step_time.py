@@ -16,8 +16,6 @@ from geartrain.training.task.loss_group import loss_group
 from geartrain.training.task.rng import fork_rng
 
 _MEASURED_SECONDS = 1.0
-_LONG_STEP_SECONDS = 3.0
-"""A first pass that takes this long is not repeated, although it includes the warm-up."""
 _MIN_SECONDS = 1e-9
 
 _CPU_MATRIX_SIZE = 512
@@ -91,8 +89,9 @@ def time_repeatedly(ctx: Context, function: Callable[[], None]) -> float:
     The median would miss the pauses of a node that is throttled, or busy with other work.
     """
     seconds = _time_once(ctx, function)
-    if ctx.control_plane.has_virtual_clock or seconds > _LONG_STEP_SECONDS:
+    if ctx.control_plane.has_virtual_clock:
         return seconds
+    # That call loaded kernels and read mapped weights. However long it took, the next ones may be much shorter.
     total = 0.0
     repeats = 0
     while total < _MEASURED_SECONDS:

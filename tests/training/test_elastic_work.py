@@ -1,6 +1,7 @@
 """An elastic job trains what one process would, whoever takes part. Every node is a process on a real server."""
 
 import copy
+import json
 from dataclasses import replace
 from unittest import mock
 
@@ -14,6 +15,11 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.reports.training_page import training_page
 from geartrain.run.backend import Resolution
+from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
+from geartrain.training.shares import SpeedMeter
+from geartrain.tuning.auto import adaptive, hardware, run_choice
+from geartrain.tuning.auto.review import Proposal
+from geartrain.tuning.auto.step_timer import StepTimer
 from tests.training.shared_job import (
     BATCH,
     DATA,
@@ -93,6 +99,25 @@ def test_a_node_that_auto_leaves_out_gets_the_model_and_the_curves(tmp_path, wor
         assert str(outcome.result)
         assert training_page(outcome.result)
     assert {metrics.num_nodes for metrics in outcomes[0].logged} == {1}
+
+
+@pytest.mark.extended
+def test_the_first_review_of_auto_uses_the_links_that_were_measured_at_the_start(tmp_path, monkeypatch):
+    def propose(review, links, *_):
+        (tmp_path / "bandwidths").write_text(json.dumps([links[node].bandwidth for node in review.nodes]))
+        return Proposal(exchange="ddp", reason="the test says so", step_seconds=1e-4)
+
+    # By these times, the job gains from both nodes and could gain from another exchange.
+    monkeypatch.setattr(StepTimer, "compute", 1e-4)
+    monkeypatch.setattr(StepTimer, "wait", 4e-5)
+    monkeypatch.setattr(SpeedMeter, "speed", BATCH / 2e-4)
+    monkeypatch.setattr(run_choice._Chooser, "_with_standby_nodes", lambda self, job, choice, hardware: choice)
+    monkeypatch.setattr(hardware, "measure_node_links", lambda *_: (MeasuredLink(0.0, 1e9), MeasuredLink(0.0, 2e9)))
+    monkeypatch.setattr(adaptive, "measure_node_links", None)
+    monkeypatch.setattr(adaptive, "PAYBACK", 0)
+    monkeypatch.setattr(adaptive, "propose", propose)
+    run_job(tmp_path, [Node(), Node()], min_nodes=2, strategy="auto:exact=true", steps=8)
+    assert sorted(json.loads((tmp_path / "bandwidths").read_text())) == [1e9, 2e9]
 
 
 @pytest.mark.slow

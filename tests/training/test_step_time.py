@@ -3,6 +3,7 @@
 import os
 import re
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,7 +14,7 @@ from geartrain.simulator.cluster import NodeOverride, Overrides
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.step_time import measure_step_times
+from geartrain.training.step_time import measure_step_times, time_repeatedly
 from geartrain.training.task.rng import peek_random_numbers
 from tests.run.test_train import make_model, make_task, train, train_plain
 
@@ -39,6 +40,18 @@ def test_all_workers_get_the_same_times_and_keep_their_random_numbers():
     first, second = SimulatedEngine(Roofline()).run(main, SLOW, workers=2).results
     assert first == second
     assert first[1] == pytest.approx(3 * first[0], rel=0.01)
+
+
+@pytest.mark.parametrize("step_seconds", [0.25, 8.0])
+def test_a_long_warm_up_does_not_count(step_seconds):
+    calls = []
+    clock = SimpleNamespace(now=lambda: sum(calls))
+    ctx = SimpleNamespace(clock=clock, control_plane=SimpleNamespace(has_virtual_clock=False))
+
+    def step():
+        calls.append(step_seconds if calls else 60.0)
+
+    assert time_repeatedly(ctx, step) == step_seconds
 
 
 def test_simulated_shares_follow_the_cluster():

@@ -35,7 +35,7 @@ from geartrain.tuning.auto import rule
 from geartrain.tuning.auto.choice import describe_forecast, describe_untimed, list_values, parse_choice
 from geartrain.tuning.auto.drift_deadline import DriftDeadline
 from geartrain.tuning.auto.hardware import memory_for_exchange
-from geartrain.tuning.auto.links import measure_node_links
+from geartrain.tuning.auto.links import LinkProbe, measure_node_links
 from geartrain.tuning.auto.review import (
     MIN_REVIEW_STEPS,
     MODELS_PER_CHANGE,
@@ -93,6 +93,7 @@ class AdaptiveHooks(SwitchingHooks):
         expected_seconds: Its predicted step time, if there is one.
         forecast: The figures that were printed for it, if any.
         single_machine: See `Choice`.
+        first_probe: This node's link as measured for the first choice, which the first review need not measure again.
     """
 
     can_restart = False
@@ -109,11 +110,13 @@ class AdaptiveHooks(SwitchingHooks):
         expected_seconds: float | None = None,
         forecast: Forecast | None = None,
         single_machine: SingleMachine | None = None,
+        first_probe: LinkProbe | None = None,
     ) -> None:
         self._launch_ctx = ctx
         self.chooser = chooser
         self._first = first
         self._limits = limits
+        self._first_probe = first_probe
         members = self._current_members()
         self._state = ReviewState(
             members=members,
@@ -279,6 +282,10 @@ class AdaptiveHooks(SwitchingHooks):
         state = self._state
         if self._reviews_within_period:  # this may have been the first round of a new node
             state.members = self._current_members()
+        for observation in review.observations:
+            if observation.probe is not None:
+                state.links[observation.node] = observation.probe.link
+                state.probe_seconds = observation.probe.seconds
         num_steps = state.step - state.last_review
         state.seconds_since_probe += num_steps * review.step_seconds
         state.last_review = state.step
@@ -688,6 +695,7 @@ class AdaptiveHooks(SwitchingHooks):
             model_bytes=self._model_bytes,
             memory=memory_for_exchange(ctx, self._loop.model),
             has_gpu=ctx.device.type == "cuda",
+            probe=self._first_probe if self._state.last_review == 0 else None,
         )
         is_member = ctx.roster is None or ctx.roster.is_member
         observations = [WorkerObservation(**each) for each in self._gather(own.model_dump() if is_member else None)]

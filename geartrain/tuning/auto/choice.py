@@ -23,6 +23,7 @@ from geartrain.training.results.forecast import Forecast
 from geartrain.tuning.auto import rule
 from geartrain.tuning.auto.candidates import AutoCandidate
 from geartrain.tuning.auto.job import AutoJob, has_local_data
+from geartrain.tuning.auto.links import LinkProbe
 from geartrain.tuning.auto.search import AutoSearch
 from geartrain.tuning.auto.single_machine import SingleMachine
 
@@ -51,6 +52,7 @@ class Choice:
         standby_steps: If this node of an elastic job is not among them, the steps until it is tried again.
         spec, forecast: The run that was predicted, and the result. None if nothing was predicted.
         single_machine: None if no machine could take over during the run.
+        own_probe: What this node of an elastic job has measured of its link, if anything.
     """
 
     strategy: Strategy
@@ -62,6 +64,7 @@ class Choice:
     spec: RunSpec | None = None
     forecast: Forecast | None = None
     single_machine: SingleMachine | None = None
+    own_probe: LinkProbe | None = None
 
     @property
     def step_time(self) -> float | None:

@@ -54,7 +54,8 @@ class Hardware:
         within_node: The slowest link within a node, or None if none was measured.
         is_elastic: Whether the nodes commit their rounds through a server.
         is_step_estimated: Whether this node's step time comes from its speed at multiplying matrices.
-        own_rank: This worker's index in `nodes`. It and `is_step_estimated` do not affect the choice.
+        own_rank: This worker's index in `nodes`. It, `is_step_estimated` and `probe_seconds` do not affect the choice.
+        probe_seconds: How long this worker took to measure the links.
     """
 
     nodes: tuple[int, ...]
@@ -69,6 +70,7 @@ class Hardware:
     is_elastic: bool = False
     is_step_estimated: bool = False
     own_rank: int = 0
+    probe_seconds: float = 0.0
 
     @property
     def network(self) -> MeasuredLink | None:

@@ -7,6 +7,7 @@ share of anything that the nodes have in common, such as the link of an elastic 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import torch
 import torch.distributed as dist
@@ -25,6 +26,14 @@ _LAST_MESSAGE_BYTES = 2**25
 _MESSAGE_SECONDS = 0.1
 _PINGS_PER_MESSAGE = 3
 _UNEXPLAINED_RATIO = 2.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class LinkProbe:
+    """One node's link, and the seconds that measuring the links of all nodes took."""
+
+    link: MeasuredLink
+    seconds: float
 
 
 def measure_node_links(

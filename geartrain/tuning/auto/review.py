@@ -24,7 +24,7 @@ from geartrain.tuning.auto.choice import choose
 from geartrain.tuning.auto.drift_deadline import DriftDeadline
 from geartrain.tuning.auto.hardware import Hardware, describe_link, untraced_workload, with_step_times
 from geartrain.tuning.auto.job import AutoJob
-from geartrain.tuning.auto.links import slowest_link
+from geartrain.tuning.auto.links import LinkProbe, slowest_link
 from geartrain.tuning.auto.single_machine import SingleMachine
 
 MIN_REVIEW_STEPS = 16
@@ -116,6 +116,7 @@ class WorkerObservation(BaseModel):
         drift: See `DriftMonitor`.
         model_bytes: The size of the weights that it exchanges.
         memory: Bytes of its device for the weights, their gradients and moments, and the exchange.
+        probe: In the job's first review, what its node has measured before the first step.
     """
 
     node: str
@@ -126,6 +127,7 @@ class WorkerObservation(BaseModel):
     model_bytes: int
     memory: int
     has_gpu: bool
+    probe: LinkProbe | None = None
 
 
 class Proposal(BaseModel):

@@ -56,6 +56,7 @@ from geartrain.tuning.auto.hardware import (
     with_step_times,
 )
 from geartrain.tuning.auto.job import AutoJob, has_local_data, reads_own_data, supports_local_steps
+from geartrain.tuning.auto.links import LinkProbe
 from geartrain.tuning.auto.review import MODELS_PER_CHANGE, AdaptationLimits, standby_steps
 from geartrain.tuning.auto.strategy import RESUMED, Auto
 
@@ -144,6 +145,7 @@ def _adapter_factory(auto: Auto, request: ChoiceRequest, choice: Choice) -> Adap
         expected_seconds=expected_seconds,
         single_machine=choice.single_machine,
         forecast=choice.forecast,
+        first_probe=choice.own_probe,
     )
 
 
@@ -250,7 +252,8 @@ class _Chooser:
         job = self._job_on(found)
         choice = self._choose_checked(job)
         if self.request.elastic is not None:
-            choice = self._with_standby_nodes(job, choice, found)
+            own_probe = LinkProbe(link=found.links[found.nodes[found.own_rank]], seconds=found.probe_seconds)
+            choice = replace(self._with_standby_nodes(job, choice, found), own_probe=own_probe)
         return choice.with_reason("Measured", found.describe())
 
     def _with_standby_nodes(self, job: AutoJob, on_all_nodes: Choice, hardware: Hardware) -> Choice:
@@ -464,8 +467,14 @@ class _HardwareMeasurement:
         memory = device_memory(ctx.device, ctx.nodes.count(ctx.nodes[ctx.rank]))
 
         def measure(members: Members) -> Hardware:
+            begin = ctx.clock.now()
             hardware = measure_hardware(ctx, members, own_seconds, self.samples, memory)
-            return replace(hardware, own_rank=members.group.rank(), is_step_estimated=not self.times_step)
+            return replace(
+                hardware,
+                own_rank=members.group.rank(),
+                is_step_estimated=not self.times_step,
+                probe_seconds=ctx.clock.now() - begin,
+            )
 
         if ctx.elastic is None:
             return measure(Members(group=ctx.workers, nodes=ctx.nodes))
