@@ -13,7 +13,9 @@ from geartrain.cli.main import main
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.prediction.simulated_cost import NON_PERIODIC_TRAFFIC_WARNING
+from geartrain.simulator.runs.arguments import resolve_cluster
 from geartrain.training.strategy_api import StepHooks, Strategy
+from geartrain.tuning.conformance.checks import ConformanceSuite
 from geartrain.tuning.conformance.claims import Claims, Equivalence
 from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 from tests.training.task.parts import INPUTS, LABELS, make_task, network
@@ -174,3 +176,41 @@ def test_prediction_skips_the_first_cycle_and_warns_if_cycles_differ(simulate):
     prediction = run.predict(simulate=simulate)
     assert prediction.bytes_per_rank == 250 and NON_PERIODIC_TRAFFIC_WARNING not in prediction.notes
     assert NON_PERIODIC_TRAFFIC_WARNING in replace(run, strategy=Staggered(period=3)).predict(simulate=simulate).notes
+
+
+class ShiftedLogits(nn.Module):
+    """Adds a scalar before a softmax, as additive attention does. Its gradient is nothing but rounding errors."""
+
+    def __init__(self):
+        super().__init__()
+        self.network = network()
+        self.shift = nn.Parameter(torch.zeros(1))
+
+    def forward(self, inputs):
+        return self.network(inputs) + self.shift
+
+
+@pytest.mark.extended
+def test_rounding_noise_that_adam_amplifies_in_a_scalar_is_no_difference():
+    task = make_task(model=ShiftedLogits, optimizer=lambda model: torch.optim.Adam(model.parameters(), lr=0.003))
+    statuses = []
+    for seed in range(50):
+        suite = ConformanceSuite(
+            task=task, cluster=resolve_cluster("ethernet-10g"), workers=2, batch=16, steps=4, seed=seed
+        )
+        statuses.append(suite.check_matches_single_process(gt.DDP()).status)
+    assert statuses == ["passed"] * 50
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(3))
+def test_a_mistake_in_a_scalar_is_not_taken_for_noise(seed):
+    def model():
+        return nn.Sequential(network(), nn.PReLU())  # The last parameter has one element.
+
+    task = make_task(model=model, optimizer=lambda model: torch.optim.Adam(model.parameters(), lr=0.003))
+    cluster = resolve_cluster("ethernet-10g")
+    # Adam hardly reacts to a single wrong gradient, so the mistake lasts for four steps.
+    suite = ConformanceSuite(task=task, cluster=cluster, workers=2, batch=16, steps=8, seed=seed)
+    outcome = suite.check_matches_single_process(Forgetful())
+    assert (outcome.status, outcome.parameter) == ("differs", "1.weight")

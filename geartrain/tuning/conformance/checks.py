@@ -282,7 +282,7 @@ class ConformanceSuite:
             left = actual(steps)
             right = expected(steps)
             if self.tolerance is None:
-                return _first_differing_parameter(left, right, self._reference_run(steps).tolerances)
+                return _difference_beyond_rounding(left, right, self._reference_run(steps))
             tolerances = {}
             for name in right:
                 if torch.allclose(left[name], right[name], rtol=self.tolerance, atol=self.tolerance):
@@ -463,6 +463,15 @@ def _first_differing_parameter(actual: Weights, expected: Weights, tolerances: d
         if error > tolerances.get(name, 0.0):
             return _Mismatch(name, error)
     return None
+
+
+def _difference_beyond_rounding(actual: Weights, expected: Weights, reference: ReferenceRun) -> _Mismatch | None:
+    """Return the first parameter that differs by more than the rounding noise of the reference run."""
+    while True:
+        mismatch = _first_differing_parameter(actual, expected, reference.tolerances)
+        if mismatch is None or not reference.needs_more_samples(mismatch.parameter):
+            return mismatch
+        reference.measure_noise()
 
 
 def _find_first_differing_step(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -15,13 +16,17 @@ from geartrain.tuning.conformance.weight_capture import Weights, copy_weights
 _PERTURBATION_ULPS = 2
 _ROUNDING_NOISE_MARGIN = 10
 _UPDATE_TOLERANCE = 1e-3
+_MIN_NOISE_SAMPLES = 5
+"""Elements times perturbed runs. One normal sample is below a tenth of another in 6 % of all cases."""
 
 
-def train_in_one_process(task: Task, steps: int, batch: int, seed: int, *, perturb: bool = False) -> Weights:
+def train_in_one_process(
+    task: Task, steps: int, batch: int, seed: int, *, noise: torch.Generator | None = None
+) -> Weights:
     """Return the weights after a plain training loop that shares no update code with the strategies.
 
     Args:
-        perturb: Disturb the last bits of the weights before each step, as another order of summation does.
+        noise: If given, it disturbs the last bits of the weights before each step, as another order of summation does.
     """
     model = task.build_model(seed)
     optimizer = task.build_optimizer(model)
@@ -30,8 +35,8 @@ def train_in_one_process(task: Task, steps: int, batch: int, seed: int, *, pertu
     batches = task.batches(0, 1, batch, seed)
     with fork_rng(seed):
         for step in range(steps):
-            if perturb:
-                _perturb_weights(model)
+            if noise is not None:
+                _perturb_weights(model, noise)
             model.zero_grad()
             task.compute_loss(model, batches.take()).mean.backward()
             if task.max_grad_norm is not None:
@@ -48,10 +53,11 @@ def train_in_one_process(task: Task, steps: int, batch: int, seed: int, *, pertu
 
 
 @torch.no_grad()
-def _perturb_weights(model: nn.Module) -> None:
+def _perturb_weights(model: nn.Module, noise: torch.Generator) -> None:
     for parameter in model.parameters():
         if parameter.requires_grad:
-            parameter.mul_(1 + _PERTURBATION_ULPS * torch.finfo(parameter.dtype).eps * torch.randn_like(parameter))
+            errors = torch.empty_like(parameter).normal_(generator=noise)
+            parameter.mul_(1 + _PERTURBATION_ULPS * torch.finfo(parameter.dtype).eps * errors)
 
 
 def l2_distance(left: Tensor, right: Tensor) -> float:
@@ -78,16 +84,27 @@ class ReferenceRun:
     def __init__(self, task: Task, steps: int, batch: int, seed: int) -> None:
         self.weights = train_in_one_process(task, steps, batch, seed)
         initial = copy_weights(task.build_model(seed))
-        perturbed = train_in_one_process(task, steps, batch, seed, perturb=True)
-        self.tolerances: dict[str, float] = {}
-        num_trained = 0
-        num_conclusive = 0
+        self._updates = {name: l2_distance(weight, initial[name]) for name, weight in self.weights.items()}
+        noise = torch.Generator().manual_seed(seed)
+        self._train_perturbed = partial(train_in_one_process, task, steps, batch, seed, noise=noise)
+        self._num_perturbed_runs = 0
+        self.tolerances = dict.fromkeys(self.weights, 0.0)
+        self.measure_noise()
+        trained = [name for name, update in self._updates.items() if update]
+        conclusive = [name for name in trained if self.tolerances[name] < self._updates[name] / 10]
+        self.is_conclusive = len(conclusive) > len(trained) / 2
+
+    def measure_noise(self) -> None:
+        """Train once more with perturbed weights, and raise the tolerances that turn out to be too low."""
+        perturbed = self._train_perturbed()
+        self._num_perturbed_runs += 1
         for name, weight in self.weights.items():
-            update = l2_distance(weight, initial[name])
             rounding_noise = l2_distance(weight, perturbed[name])
-            self.tolerances[name] = _ROUNDING_NOISE_MARGIN * rounding_noise + _UPDATE_TOLERANCE * update
-            if update:
-                num_trained += 1
-                if self.tolerances[name] < update / 10:
-                    num_conclusive += 1
-        self.is_conclusive = num_conclusive > num_trained / 2
+            tolerance = _ROUNDING_NOISE_MARGIN * rounding_noise + _UPDATE_TOLERANCE * self._updates[name]
+            self.tolerances[name] = max(self.tolerances[name], tolerance)
+
+    def needs_more_samples(self, name: str) -> bool:
+        """Return whether a parameter has so few elements that its tolerance may be too low by chance."""
+        if name not in self.weights:
+            return False
+        return 0 < self.weights[name].numel() * self._num_perturbed_runs < _MIN_NOISE_SAMPLES
