@@ -82,9 +82,25 @@ class SearchResult(Result):
         if self.comparison.interrupted:
             return None
         for entry in self.entries:
-            if math.isfinite(_time(entry)) and not entry.runs[0].memory.shortage:
+            if _can_win(entry):
                 return entry
         return None
+
+    @property
+    def speedups(self) -> dict[str, float]:
+        """The winner's speedup over "one worker" and over "ddp", both tuned.
+
+        A baseline is left out if it is the winner, misses the target, or does not fit in memory.
+        """
+        winner = self.winner
+        if winner is None:
+            return {}
+        speedups = {}
+        for name, estimate in (("one worker", self.finalists.one_worker), ("ddp", self.finalists.ddp)):
+            baseline = self._entry_of(estimate.candidate)
+            if baseline is not None and baseline != winner and _can_win(baseline):
+                speedups[name] = _time(baseline) / _time(winner)
+        return speedups
 
     @property
     def target(self) -> float:
@@ -180,9 +196,11 @@ class SearchResult(Result):
         if self._tied_with_winner() or len(winner.runs) == 1:
             verb = "leads"
         text = f"{_name(winner)} {verb}: it reaches the target in {describe_time_to_target(winner.runs)}"
-        ddp = self._entry_of(self.finalists.ddp.candidate)
-        if ddp is not None and ddp != winner and math.isfinite(_time(ddp)):
-            text += f", {format_number(_time(ddp) / _time(winner), 2)} times as fast as ddp"
+        speedups = []
+        for name, speedup in self.speedups.items():
+            speedups.append(f"{format_number(speedup, 2)} times as fast as {name}")
+        if speedups:
+            text += f", {' and '.join(speedups)}"
         return f"{text[0].upper() if winner.workers == 1 else text[0]}{text[1:]}."
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
@@ -204,11 +222,10 @@ class SearchResult(Result):
         if self.finalists.layout is None:
             yield Paragraph("No exact layout is clearly faster than both ddp and one worker.", "dim")
         if not self.finalists.num_shortlisted:
-            yield Paragraph("No inexact strategy raced, because none promised to be faster.", "dim")
+            yield Paragraph("No inexact strategy was predicted to be faster, so none was trained.", "dim")
         num_seeds = len(self.comparison.grid.seeds)
-        yield Paragraph(
-            f"Raced {len(self._raced())} candidates, and confirmed the finalists on {num_seeds} new seed(s).", "dim"
-        )
+        yield Paragraph(f"Tried {len(self._raced())} combinations of strategy, batch size and learning rate.", "dim")
+        yield Paragraph(f"Confirmed the finalists on {num_seeds} new seed(s).", "dim")
         if self.config_file is not None and self.task_name is not None:
             yield Paragraph(f"Train it: geartrain train --config {self.config_file}", "code")
         elif self.winner is not None:
@@ -277,12 +294,13 @@ class SearchResult(Result):
         columns["batch"] = [str(entry.batch) for entry in entries]
         columns["lr scale"] = [f"{entry.lr_scale:g}" for entry in entries]
         columns["time to target"] = [describe_time_to_target(entry.runs) for entry in entries]
-        run = self.comparison.grid.runs[-1]
-        title = (
-            f"{entries[0].runs[0].setup.task} to {self._target_text()} on {run.cluster.name}, simulated"
-            if entries
-            else None
-        )
+        title = None
+        if entries:
+            # Users choose a preset for its links, but its devices decide as much whether more workers help.
+            cluster = self.comparison.grid.runs[-1].cluster
+            devices = ", ".join(dict.fromkeys(group.device.name for group in cluster.nodes))
+            task = entries[0].runs[0].setup.task
+            title = f"{task} to {self._target_text()} on {cluster.name} ({devices}), simulated"
         return build_table({"strategy": names}, columns, title)
 
     def _raced(self) -> dict[Candidate, Curve]:
@@ -338,6 +356,7 @@ class SearchResult(Result):
         return {
             "headline": self.headline(),
             "winner": self.train_options() or None,
+            "speedups": self.speedups,
             "tied": [entry.strategy for entry in self._tied_with_winner()],
             "target": {self.quality.name: self.target},
             "config": self.config_file and str(self.config_file),
@@ -408,6 +427,10 @@ class SearchResult(Result):
 def _time(entry: Entry) -> float:
     statistics = entry.statistics("time_to_target")
     return math.inf if statistics is None else statistics.mean
+
+
+def _can_win(entry: Entry) -> bool:
+    return math.isfinite(_time(entry)) and not entry.runs[0].memory.shortage
 
 
 def _is_entry_of(entry: Entry, candidate: Candidate) -> bool:

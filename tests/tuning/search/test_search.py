@@ -194,6 +194,14 @@ def test_finalists_meet_tuned_baselines_on_a_new_seed(found, folder):
 
 
 @pytest.mark.extended
+def test_the_winner_is_compared_with_one_worker_and_with_ddp(found):
+    seconds = {row["strategy"]: row["time_to_target_mean"] for row in found.records()}
+    fastest = min(seconds.values())
+    expected = {"one worker": seconds["single"] / fastest, "ddp": seconds["ddp"] / fastest}
+    assert found.as_json()["speedups"] == pytest.approx(expected)
+
+
+@pytest.mark.extended
 def test_the_config_trains_the_winner_to_the_target(found):
     config = tomllib.loads(found.config_file.read_text())
     assert (config["batch"], config["lr_scale"]) == (found.winner.batch, found.winner.lr_scale)
