@@ -216,9 +216,10 @@ class _SupervisedRun:
     def _on_program_start(self, start_socket: socket.socket) -> None:
         """Start injecting link faults and counting link traffic when the user's program begins, after setup."""
         if start_socket.recv(1):
-            self._link_faults.begin(time.monotonic())
             self._start_traffic = self._network.link_traffic()
             self._cpu_usage = CpuUsageCounter()
+            # The ranks' clocks start with the reply, and reading the counters can take long on a busy host.
+            self._link_faults.begin(time.monotonic())
             start_socket.send(b"!")
         else:
             start_socket.close()

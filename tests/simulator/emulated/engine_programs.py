@@ -45,9 +45,9 @@ def time_compute_steps(ctx: Context) -> list[float]:
 
 
 def time_steps_with_faults(ctx: Context) -> list[tuple[float, float, float]]:
-    """Run for two seconds. Return each step's start and the times of 8 ms compute and a 1 MB all-reduce."""
+    """Run for three seconds. Return each step's start and the times of 8 ms compute and a 1 MB all-reduce."""
     tensor, one, timings = torch.ones(250_000), torch.ones(8), []
-    while not timings or timings[-1][0] < 2.0:
+    while not timings or timings[-1][0] < 3.0:
         dist.barrier(ctx.workers)
         start = ctx.clock.now()
         with untimed():

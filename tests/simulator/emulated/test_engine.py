@@ -107,8 +107,8 @@ def test_sleep_time_scales_with_device_speed():
 def test_injected_faults_slow_devices_and_cut_links():
     planned = (
         event(0.5, 1, "slows to 0.1 for 500 ms"),
-        InjectedFault(at=1.0, link=0, action="bandwidth 40 Mbit/s for 500 ms"),
-        InjectedFault(at=1.7, link=1, action="down for 250 ms"),
+        InjectedFault(at=1.0, link=0, action="bandwidth 40 Mbit/s for 1 s"),
+        InjectedFault(at=2.3, link=1, action="down for 500 ms"),
     )
     on = STAR.model_copy(update={"events": planned})
     record = run(engine_programs.time_steps_with_faults, on=on, compute=ConstantCompute(0.008))
@@ -117,10 +117,10 @@ def test_injected_faults_slow_devices_and_cut_links():
     slow = [took for started, took, _ in second if 0.5 < started < 0.9]
     assert slow and min(slow) >= 0.08 and min(took for started, took, _ in second if started > 1.1) < 0.08
     assert min(took for _, took, _ in first) < 0.08, "only the device that the event names is slowed down"
-    narrow = max(took for started, _, took in first if 0.8 < started < 1.45)
+    narrow = max(took for started, _, took in first if 1.0 < started < 1.8)
     assert narrow >= 0.15  # 1 MB at 40 Mbit/s takes 200 ms, less what the bucket held; else 20 ms
     starts = [
-        started for started, _, _ in first if started > 1.5
+        started for started, _, _ in first if started > 2.05
     ]  # whole steps: the outage may begin during the barrier
     assert max(end - start for start, end in pairwise(starts)) >= 0.2, "nothing gets through while the link is down"
 
