@@ -37,9 +37,6 @@ class Benchmark:
 NAMESPACES = "permission to create network namespaces"
 
 BENCHMARKS = (
-    Benchmark(
-        "time-to-loss", "convergence.strategy_families:time_to_loss", 45, "all strategy families on three networks"
-    ),
     Benchmark("local-methods", "convergence.local_methods:gaps_to_ddp", 22, "when DiLoCo and local SGD match DDP"),
     Benchmark("techniques", "convergence.techniques:added_techniques", 15, "DiLoCo with one technique after another"),
     Benchmark("search", "convergence.choosing:search_against_all", 45, "the search against 60 trained candidates"),

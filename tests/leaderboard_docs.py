@@ -7,29 +7,26 @@ from statistics import geometric_mean
 from geartrain.common.number_format import format_number
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard
 from geartrain.papers.shared.leaderboard.jobs import JOBS, PREDICTED_JOBS, SEEDS, TRAINED_JOBS, Job, TrainedJob
-from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
-from geartrain.papers.shared.leaderboard.speedups import PROVISIONAL_MARK, cell_text, format_speedup
+from geartrain.papers.shared.leaderboard.method import DDP, ONE_WORKER, RankedMethod
+from geartrain.papers.shared.leaderboard.speedups import cell_text, format_speedup
 from geartrain.papers.standings import recorded_leaderboard
+from geartrain.strategies import parse
 from tests.docs.markdown import generated_block, markdown_table
 
 INTRODUCTION = f"""\
 # Leaderboard
 
 Each cell is a method's speedup over the baseline in the first row. Trained jobs also show the 95 % confidence interval
-over {len(SEEDS)} seeds. **Bold** marks a gain of at least 5 % whose interval excludes 1. A dash means that the method
-cannot run the job. All times are simulated or predicted; nothing ran on a GPU."""
-
-PROVISIONAL = """\
-Their times are current, but their settings come from an earlier, smaller search than [the one below](#how-we-rank).
-They are not confirmed optima, and many lie at the edge of that search's grid.
-Methods that change learning got only four tuning runs per network, and reordering those runs moved some times
-by a factor of 1.6. Exact methods chose their batch size on the reported seeds, which slightly favors them."""
+over {len(SEEDS)} seeds. **Bold** marks a gain of at least 5 % whose interval excludes 1, unless one worker is faster
+still. A dash means that the method cannot run the job, and "+2 servers" that it needs two parameter servers besides the
+workers. A cell whose tuning did not fit our compute budget is marked "not run". All times are simulated or predicted;
+nothing ran on a GPU."""
 
 METHOD = """\
 ## How we rank
 
 **Trained jobs** measure the time to a target on four simulated CPUs of 20 GFLOP/s. The networks are links of 20 Mbit/s,
-two nodes with two CPUs each at 200 Mbit/s, links of 10 Gbit/s, and the same with one CPU three times slower. The models
+links of 10 Gbit/s, and the same with one CPU three times slower. The models
 are small, so what carries over to yours is the ratio of communication to compute.
 
 `ddp default` and `auto` run as users get them, with the task's batch size and learning rate. All other methods are
@@ -54,23 +51,10 @@ half speed. All methods use the backend's collective algorithms, so none gets a 
 
 def generate_page() -> str:
     board = recorded_leaderboard()
-    parts = status(board)
+    parts = []
     for job in JOBS:
         parts += job_section(board, job)
     return "\n\n".join([INTRODUCTION, generated_block("\n\n".join(parts)), METHOD])
-
-
-def status(board: Leaderboard) -> list[str]:
-    measurements = []
-    for job in JOBS:
-        for method in board.methods(job):
-            measurements += [board.measurement(method, job, network) for network in job.networks]
-    parts = []
-    if missing := sum(not measurement.has_run for measurement in measurements):
-        parts.append(f"**Incomplete:** {missing} of {len(measurements)} cells have not run.")
-    if provisional := sum(measurement.is_provisional for measurement in measurements):
-        parts.append(f"**{PROVISIONAL_MARK} marks {provisional} provisional cells.** {PROVISIONAL}")
-    return parts
 
 
 def job_section(board: Leaderboard, job: Job) -> list[str]:
@@ -83,7 +67,8 @@ def job_section(board: Leaderboard, job: Job) -> list[str]:
 
     cells = {method: [board.cell(method, job, network) for network in job.networks] for method in board.methods(job)}
     refused = [method for method in cells if all(cell.measurement.failure for cell in cells[method])]
-    methods = [method for method in cells if method not in refused]
+    missing = [method for method in cells if not any(cell.measurement.has_run for cell in cells[method])]
+    methods = [method for method in cells if method not in refused + missing]
     if not isinstance(job, TrainedJob):  # Trained methods keep their order, since many of their intervals overlap.
         methods.sort(key=lambda method: -mean_speedup(cells[method]))
 
@@ -93,9 +78,11 @@ def job_section(board: Leaderboard, job: Job) -> list[str]:
         measurement = board.measurement(baseline, job, network)
         seconds = f"{format_number(measurement.mean)}&nbsp;s" if measurement.times else "no time"
         baselines.append(f"*{breakable(baseline.name)}, {seconds}*")
-    rows = [[link(method), *map(table_cell, cells[method])] for method in methods]
+    rows = [[link(method), *table_cells(board, method, job)] for method in methods]
     headers = ["method", *(network.name for network in job.networks)]
     parts = [heading, subject, markdown_table(headers, [baselines, *rows])]
+    if missing:
+        parts.append(f"**Inconclusive,** because we have not tuned them on this job: {', '.join(map(link, missing))}.")
     if refused:
         parts.append(f"These cannot run it: {', '.join(map(link, refused))}.")
     return [*parts, "<details markdown><summary>Settings</summary>", settings_table(board, job, methods), "</details>"]
@@ -114,9 +101,11 @@ def method_tables(strategies: Sequence[str]) -> list[str]:
             for job in jobs:
                 cells = [board.cell(method, job, network) for network in job.networks]
                 if any(cell.measurement.seconds for cell in cells):
-                    rows.append([job.name, *map(table_cell, cells)])
+                    baselines = dict.fromkeys(board.baseline(job, network).name for network in job.networks)
+                    label = f"{job.name}<br><small>against {breakable(' or '.join(baselines))}</small>"
+                    rows.append([label, *table_cells(board, method, job, shows_one_worker=True)])
             if rows:
-                parts += [f"Speedup of `{method.name}` in {measure}:", markdown_table(headers, rows)]
+                parts += [f"Speedup of tuned `{method.name}` in {measure}:", markdown_table(headers, rows)]
     return parts
 
 
@@ -125,13 +114,32 @@ def mean_speedup(cells: list[Cell]) -> float:
     return geometric_mean(speedups) if speedups else 0.0
 
 
-def table_cell(cell: Cell) -> str:
-    text = cell_text(cell)
-    if cell.outcome == "faster":
-        text = f"**{text}**"
-    if cell.speedup and not math.isclose(cell.speedup.low, cell.speedup.high):
-        text += f"<br><small>{format_speedup(cell.speedup.low)}&ndash;{format_speedup(cell.speedup.high)}</small>"
-    return text
+def table_cells(board: Leaderboard, method: RankedMethod, job: Job, *, shows_one_worker: bool = False) -> list[str]:
+    """Return a method's speedups. A table without a row for one worker shows that speedup wherever it is higher."""
+    texts = []
+    for network in job.networks:
+        cell = board.cell(method, job, network)
+        alone = board.cell(ONE_WORKER, job, network)
+        loses_to_one_worker = alone.measurement.mean < cell.measurement.mean
+        text = cell_text(cell)
+        if cell.is_faster and not loses_to_one_worker:
+            text = f"**{text}**"
+        notes = []
+        if cell.speedup and not math.isclose(cell.speedup.low, cell.speedup.high):
+            notes.append(f"{format_speedup(cell.speedup.low)}&ndash;{format_speedup(cell.speedup.high)}")
+        if cell.speedup and (servers := num_dedicated_servers(cell.measurement.strategy, job.workers)):
+            notes.append(f"+{servers} {'server' if servers == 1 else 'servers'}")
+        if cell.speedup and shows_one_worker and loses_to_one_worker:
+            notes.append(f"one worker: {cell_text(alone)}")
+        texts.append(text + "".join(f"<br><small>{note}</small>" for note in notes))
+    return texts
+
+
+def num_dedicated_servers(name: str, workers: int) -> int:
+    strategy = parse(name)
+    if strategy.name == ONE_WORKER.name:
+        return 0
+    return sum(service.where == "dedicated" for service in strategy.roles(workers).services)
 
 
 def settings_table(board: Leaderboard, job: Job, methods: list[RankedMethod]) -> str:

@@ -36,10 +36,8 @@ def priority(board: Leaderboard, method: RankedMethod, job: Job, network: NamedN
         stage = 1
     elif not cell.has_run:
         stage = 2
-    elif job in TRAINED_JOBS:
-        stage = 3
     else:  # Checking a prediction means repeating it.
-        stage = 4
+        stage = 3
     return stage, JOBS.index(job), effect == "asynchronous"  # Those cannot share trainings among networks.
 
 

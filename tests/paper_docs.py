@@ -7,7 +7,7 @@ from geartrain.papers.catalog import recorded_verdicts
 from geartrain.papers.readme import read_readme
 from geartrain.papers.result import Reproduction
 from geartrain.papers.shared import checks
-from geartrain.papers.shared.findings import ResultTable, TodayComparison, Topic
+from geartrain.papers.shared.findings import ResultTable, Topic
 from geartrain.papers.shared.intervals import CONFIDENCE
 from tests import leaderboard_docs
 from tests.docs.markdown import generated_block, markdown_table
@@ -124,13 +124,13 @@ def result_summary(result: Reproduction) -> str:
 def comparison_section(result: Reproduction) -> list[str]:
     """Return the measurements against common practice, or nothing if there are none."""
     parts = []
-    if isinstance(result.findings.today, TodayComparison):
+    if result.findings.today is not None:
         table = result.findings.today.as_table()
         parts.append(markdown_table(table.headers, table.rows))
     if result.gain_plot() is not None:
         parts.append(f"<!-- gain: {result.name} -->")  # drawn by docs/paper_figures.py
     if tables := leaderboard_docs.method_tables(result.paper.strategies):
-        parts += [*tables, "The [leaderboard](../leaderboard.md) describes these jobs, their baselines and the marks."]
+        parts += [*tables, "The [leaderboard](../leaderboard.md) describes these networks and settings."]
     if not parts:
         return []
     return ["### Compared with common practice", "These times are simulated or predicted.", *parts]
@@ -167,7 +167,7 @@ def paper_page(result: Reproduction) -> str:
         "### The experiment",
         f"`geartrain reproduce {result.name}` runs it. See [how we test a paper](../papers.md#how-we-test-a-paper).",
         "\n".join(f"- **{label}:** {text}" for label, text in setting.items() if text),
-        *map(result_table, result.findings.tables),
+        *dict.fromkeys(map(result_table, result.findings.tables)),  # Two recipes may have the same sources.
     ]
     return f"# {page_title(result)}\n\n" + generated_block("\n\n".join(parts))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from benchmarks.common.results import Header, Outputs
-from benchmarks.convergence.saved_runs import Setup, train
+from benchmarks.convergence.saved_runs import Setup, final_metric
 
 WORKERS = 4
 
@@ -52,6 +52,6 @@ def gaps_to_ddp(quick: bool) -> Outputs:
             steps=variant.steps,
             lr_scale=variant.lr_scale,
         )
-        local = train(setup, save=not quick).metric
-        exact = train(replace(setup, strategy="ddp", workers=1), save=not quick).metric  # the same weights, faster
+        local = final_metric(setup, save=not quick)
+        exact = final_metric(replace(setup, strategy="ddp", workers=1), save=not quick)  # the same weights, faster
         yield variant.change, f"`{variant.strategy}`", f"{local:.2f}", f"{exact:.2f}", f"{local - exact:+.2f}"

@@ -1,7 +1,4 @@
-"""What each technique adds to DiLoCo, on `text` and a wide-area network.
-
-The job, its target and the network are those of `strategy_families.py`. No option is tuned.
-"""
+"""What each technique adds to DiLoCo, on `text` and a wide-area network. No option is tuned."""
 
 from __future__ import annotations
 
@@ -13,8 +10,13 @@ from statistics import fmean
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import cpu_cluster
-from benchmarks.convergence.saved_runs import EVALUATE_EVERY
-from benchmarks.convergence.strategy_families import NETWORKS, PROBLEMS, SEEDS, WORKERS
+
+WORKERS = 4
+BATCH = 32
+STEPS = 1000
+EVALUATE_EVERY = 100
+SEEDS = (0, 1, 2)
+TARGET_BITS_PER_BYTE = 3.3
 
 TECHNIQUES = {
     "DiLoCo": "diloco",
@@ -42,29 +44,29 @@ def format_range(values: Sequence[float], digits: int) -> str:
 
 
 def added_techniques(quick: bool) -> Outputs:
-    (problem,) = [problem for problem in PROBLEMS if problem.task.startswith("text")]
     techniques = dict(list(TECHNIQUES.items())[-1:]) if quick else TECHNIQUES
     yield Header(
-        "technique", "strategy", "sent kB per step", "step ms", "bits per byte", f"seconds to {problem.target}"
+        "technique", "strategy", "sent kB per step", "step ms", "bits per byte", f"seconds to {TARGET_BITS_PER_BYTE}"
     )
     for technique, strategy in techniques.items():
         results = []
         for seed in SEEDS[:1] if quick else SEEDS:
             result = gt.train(
-                problem.task,
+                f"text:decay_steps={STEPS}",
                 strategy=strategy,
                 engine="simulated",
-                cluster=cpu_cluster(1, *NETWORKS["wide area"]),
+                cluster=cpu_cluster(1, "100 Mbit/s", "10 ms"),
                 workers=WORKERS,
-                batch=problem.batch,
-                steps=2 if quick else problem.steps,
+                batch=BATCH,
+                steps=2 if quick else STEPS,
                 seed=seed,
                 evaluate_every=0 if quick else EVALUATE_EVERY,
             )
             results.append(result)
-        seconds = [
-            steps_to_target(result.quality.evaluations, problem.target) * result.timing.step_time for result in results
-        ]
+        seconds = []
+        for result in results:
+            steps = steps_to_target(result.quality.evaluations, TARGET_BITS_PER_BYTE)
+            seconds.append(steps * result.timing.step_time)
         yield (
             technique,
             f"`{strategy}`",

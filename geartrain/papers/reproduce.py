@@ -11,8 +11,8 @@ def reproduce(name: str, *, device: str | None = None, progress: ProgressOption 
     """Test the claim of one of the 42 papers, in its own setting as far as we know it.
 
     Step times come from a simulation of the paper's full-size job, and learning from a real, smaller task. The method
-    is compared with the paper's own baseline; `when_to_use` says which jobs it suits. Training repeats three
-    seeds at the recorded learning rates, which takes up to about 20 minutes on one core.
+    is compared with the paper's own baseline; `when_to_use` says which jobs it suits. Training repeats three or
+    more seeds at the recorded learning rates, which can take over 20 minutes on one core.
 
     Args:
         name: A name that `recorded_verdicts` lists, such as "dear", or the paper's arXiv number or link.

@@ -14,7 +14,7 @@ from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, rend
 from geartrain.common.table_format import build_table
 from geartrain.papers.readme import Fidelity, read_readme
 from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN, ClaimCheck, Effect
-from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, PaperSetting, ResultTable, TodayComparison
+from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, PaperSetting, ResultTable
 from geartrain.reports.charts import GRAY_PALETTE_INDEX, LineSeries, bar_chart, line_chart, stack_charts
 from geartrain.reports.figure import Figure
 from geartrain.reports.renderer import FigureError
@@ -150,7 +150,7 @@ class Reproduction(Result):
         for table in self.findings.tables:
             yield Paragraph("")
             yield _display_table(table)
-        if isinstance(self.findings.today, TodayComparison):
+        if self.findings.today is not None:
             yield Paragraph("")
             yield _display_table(self.findings.today.as_table())
         yield Paragraph("")
@@ -182,7 +182,7 @@ class Reproduction(Result):
     def gain_plot(self) -> Figure | None:
         """Return the figure of the speedups over common practice, or None if the experiment varied no cluster."""
         today = self.findings.today
-        if not isinstance(today, TodayComparison) or today.payoff is None:
+        if today is None or today.payoff is None:
             return None
         plot = today.payoff.plot
         level = [(today.payoff.baselines[0][0], 1.0), (today.payoff.baselines[-1][0], 1.0)]

@@ -84,7 +84,7 @@ def test_refactoring_wording_and_rules_keep_the_fingerprint(tmp_path):
         (DASGD_EXPERIMENT, "An MLP", "A perceptron"),
         ("papers/shared/checks.py", "MIN_GAIN = 1.05", "MIN_GAIN = 1.1"),
         (DASGD_EXPERIMENT, "OneCycle", "TriangularSchedule"),
-        (DASGD_EXPERIMENT, "samples=8 * MNIST_EPOCH", "samples=(EPOCHS := 8) * MNIST_EPOCH"),
+        (DASGD_EXPERIMENT, "samples=50 * MNIST_EPOCH", "samples=(EPOCHS := 50) * MNIST_EPOCH"),
     ]
     assert changed_values(run_short_form(TRAINS)[1], fingerprint_after(edits, TRAINS, tmp_path)) == []
 

@@ -10,7 +10,7 @@ from statistics import median
 
 from geartrain.papers.shared.checks import claimed, gain, inconclusive
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
-from geartrain.papers.shared.hkbu_cluster import GPUS_PER_NODE, MODELS, NETWORKS, Network, hkbu_job
+from geartrain.papers.shared.hkbu_cluster import GPUS_PER_NODE, MODELS, NETWORKS, Interconnect, hkbu_job
 from geartrain.papers.shared.lab import Lab
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.prediction.analytical import predict
@@ -118,7 +118,7 @@ def predict_throughput(figure: Throughput) -> float:
     # BytePS first sums inside a machine, so one worker stands for its four GPUs. Each machine has a server of its own.
     model = replace(model, throughput=figure.one_machine / GPUS_PER_NODE)
     machines = figure.gpus // GPUS_PER_NODE
-    network = Network(bandwidth=SERVER_BANDWIDTHS[figure.network], latency="50 us", launch_overhead="0 s")
+    network = Interconnect(bandwidth=SERVER_BANDWIDTHS[figure.network], latency="50 us", launch_overhead="0 s")
     job = hkbu_job(model, network, machines, workers_per_node=1)
     return GPUS_PER_NODE * predict(job.spec(f"{SERVER_METHODS[figure.method]},servers={machines}")).throughput
 

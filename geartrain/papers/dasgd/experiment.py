@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from geartrain.papers.shared.checks import claimed, inconclusive, within
+from geartrain.papers.shared.checks import claimed, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -35,16 +35,14 @@ class OneCycle:
 
 SCRIPT = "the authors' script"
 RECIPE = PaperRecipe(
-    title="An MLP on Fashion-MNIST, 8 epochs",
+    title="An MLP on Fashion-MNIST, 50 epochs",
     task=ImageTask(lr=0.2, momentum=0.9, schedule=OneCycle()),
-    samples=8 * MNIST_EPOCH,
+    samples=50 * MNIST_EPOCH,
     workers=WORKERS,
     batch=WORKERS * LOCAL_BATCH,
     methods={"DaSGD": Method(DASGD), "S-SGD": Method(S_SGD, one_worker_suffices=True)},
-    sources=Sources(split=SCRIPT, schedule=f"{SCRIPT}, but shorter", baselines="the abstract", figures="none"),
+    sources=Sources(split=SCRIPT, schedule=SCRIPT, baselines="the abstract", figures="none"),
 )
-
-TOO_SHORT = "we train for 8 epochs, and the authors for 50"
 
 
 def run(lab: Lab) -> Findings:
@@ -74,7 +72,7 @@ def run(lab: Lab) -> Findings:
                 "scaling",
                 within(f"scaling efficiency on {workers} GPUs", efficiencies["DaSGD"][-1][1], 95, math.inf, "%"),
             ),
-            claimed("accuracy", inconclusive(outcome.check_accuracy("DaSGD", "S-SGD"), TOO_SHORT)),
+            claimed("accuracy", outcome.check_accuracy("DaSGD", "S-SGD")),
         ],
         tables=[
             ResultTable("Step time", ["GPUs", "S-SGD [ms]", "DaSGD [ms]", "of which exposed [ms]"], rows),

@@ -122,7 +122,6 @@ def run(lab: Lab) -> Findings:
             within(f"least growth of the all-reduce from {fewer} to {most} GPUs", all_reduce_growth, 1, math.inf),
             within(f"least growth of the step time from {fewer} to {most} GPUs", step_growth, 1, math.inf),
         ],
-        today="The paper measures ordinary data-parallel training, and proposes no method.",
         tables=[
             ResultTable(
                 "Phases of a step [ms], and the speedup of an epoch",

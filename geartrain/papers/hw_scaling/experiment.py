@@ -90,7 +90,6 @@ def run(lab: Lab) -> Findings:
             agreement("predicted bandwidths of all-reduces", bandwidths, published, 0.15),
             needs_hardware("power of each GPU on 2,048 H100", "5.87 % less than on 128", "a power meter"),
         ],
-        today="The paper measures existing layouts, and proposes no method.",
         tables=[ResultTable("MFU on 256 GPUs", ["cluster", "predicted [%]", "published [%]"], mfu_rows)],
         plots=[
             LinePlot(

@@ -66,7 +66,6 @@ def run(lab: Lab) -> Findings:
             ),
             gain("speedup of mixed precision, ResNet-50", full_precision / mixed_precision, None),
         ],
-        today="The paper compares machines, and proposes no strategy.",
         tables=[ResultTable("Efficiency [%]", ["machine", *MODELS], rows)],
         plots=plots,
     )

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 
 import torch
 
-from geartrain.papers.shared.checks import claimed, gain, inconclusive, speedups
+from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.findings import Findings
-from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
+from geartrain.papers.shared.image_task import ImageTask
 from geartrain.papers.shared.lab import Lab
-from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
-from geartrain.tasks.fashion_mnist import FashionMNIST, small_network
+from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
+from geartrain.tasks.fashion_mnist import small_network
 
 LOCAL_BATCH = 64
+LOCAL_IMAGES = 3000
+EPOCHS = 8
 PERIOD = 10
 OURS = f"msfusion:width=0.25,period={PERIOD}"
 ONE_WINDOW = f"{OURS},stagger=false,contrastive_weight=0"
@@ -22,52 +24,49 @@ FEWER = "5 of half width"
 
 
 @dataclass(frozen=True)
-class QuarterWidth:
-    """The network of `FashionMNIST` with a quarter of each hidden layer."""
+class Network:
+    """The network of the task `fashion-mnist`, whose full width is 16."""
+
+    width: int
 
     def __call__(self) -> torch.nn.Module:
-        return small_network(width=4)
+        return small_network(self.width)
 
 
-TASK = FashionMNIST()
-NARROW_TASK = ImageTask(network=QuarterWidth(), lr=0.03, momentum=0.9, weight_decay=1e-4)  # the optimizer of `TASK`
+TASK = ImageTask(network=Network(16), lr=0.06, momentum=0.9, weight_decay=1e-4, train_samples=10 * LOCAL_IMAGES)
 RECIPE = PaperRecipe(
-    title="A CNN on Fashion-MNIST, 4 epochs",
+    title=f"A CNN on Fashion-MNIST, {EPOCHS} epochs",
     task=TASK,
-    samples=4 * MNIST_EPOCH,
+    samples=EPOCHS * 10 * LOCAL_IMAGES,
     workers=10,
     batch=10 * LOCAL_BATCH,
     methods={
         "MSfusion": Method(OURS),
         "FedRolex": Method(f"{ONE_WINDOW},shift=0.1"),
-        # With equal participants, HeteroFL always trains the same sub-model, which is all that it learns.
-        "HeteroFL": Method(f"local_sgd:period={PERIOD}", task=NARROW_TASK),
-        FEWER: Method(f"msfusion:width=0.5,period={PERIOD}", workers=5, batch=5 * LOCAL_BATCH),
-        "exact": EXACT,
+        "HeteroFL": Method(f"{ONE_WINDOW},shift=0"),
+        "a narrow model": Method(f"local_sgd:period={PERIOD}", replace(TASK, network=Network(4))),
+        FEWER: Method(
+            f"msfusion:width=0.5,period={PERIOD}",
+            replace(TASK, train_samples=5 * LOCAL_IMAGES),  # Each participant brings its own data.
+            samples=EPOCHS * 5 * LOCAL_IMAGES,
+            workers=5,
+            batch=5 * LOCAL_BATCH,
+        ),
     },
     sources=Sources(baselines="public reviews", figures="none that we could read"),
 )
 
-NARROW_BASELINE = "a plain narrow model, which suffices for our task, stands in for HeteroFL"
-FIXED_DATA = "our participants divide a fixed amount of data, unlike the paper's"
-
 
 def run(lab: Lab) -> Findings:
-    """Train the three methods, and MSfusion again with fewer and wider participants."""
+    """Train the three methods, a plain narrow model, and MSfusion again with fewer and wider participants."""
     outcome = run_recipe(lab, RECIPE)
-    outcome.set_target_below("exact")
     best_baseline = min(outcome.runs["HeteroFL"].errors, outcome.runs["FedRolex"].errors, key=fmean)
     ratios = speedups(best_baseline, outcome.runs["MSfusion"].errors)
     return Findings(
         checks=[
-            claimed(
-                "accuracy",
-                inconclusive(
-                    gain("reduction of the test error against the better of HeteroFL and FedRolex", ratios, None),
-                    NARROW_BASELINE,
-                ),
-            ),
-            inconclusive(outcome.check_accuracy("MSfusion", FEWER), FIXED_DATA),
+            claimed("accuracy", gain("lower test error than the better of HeteroFL and FedRolex", ratios, None)),
+            outcome.check_accuracy("MSfusion", "a narrow model"),
+            outcome.check_accuracy("MSfusion", FEWER),
         ],
         tables=outcome.tables(),
         plots=[outcome.plot()],

@@ -184,14 +184,13 @@ class Findings:
 
     Attributes:
         checks: The paper's results, against its own baselines. Those that are `claimed` decide the effect.
-        today: For a method that is not on the leaderboard, the comparison with what people run today. For a paper
-            without a method, a sentence that says so.
+        today: For a method that is not on the leaderboard, the comparison with what people run today.
         tables: The measurements behind the checks.
         plots: The panels of the figure, from top to bottom.
     """
 
     checks: Sequence[ClaimCheck]
-    today: TodayComparison | str | None = None
+    today: TodayComparison | None = None
     tables: Sequence[ResultTable]
     plots: Sequence[LinePlot | BarPlot]
 

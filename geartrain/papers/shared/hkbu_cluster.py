@@ -14,7 +14,7 @@ GPUS_PER_NODE = 4
 
 
 @dataclass(frozen=True, kw_only=True)
-class Network:
+class Interconnect:
     """What a collective reaches on a network.
 
     Attributes:
@@ -41,9 +41,9 @@ class BenchmarkModel:
 # The bandwidths are the middle of what the survey's single all-reduces imply, on 32 GPUs and inside one machine.
 # The fixed costs were fitted to its rows with one all-reduce for each tensor.
 NETWORKS = {
-    "10GbE": Network(bandwidth="1.15 GB/s", latency="20 us", launch_overhead="0 s"),
-    "100GbE": Network(bandwidth="2.05 GB/s", latency="20 us", launch_overhead="0 s"),
-    "InfiniBand": Network(bandwidth="5.1 GB/s", latency="10 us", launch_overhead="500 us"),
+    "10GbE": Interconnect(bandwidth="1.15 GB/s", latency="20 us", launch_overhead="0 s"),
+    "100GbE": Interconnect(bandwidth="2.05 GB/s", latency="20 us", launch_overhead="0 s"),
+    "InfiniBand": Interconnect(bandwidth="5.1 GB/s", latency="10 us", launch_overhead="500 us"),
 }
 _PCIE_LINK = {"bandwidth": "5.1 GB/s", "latency": "10 us"}
 
@@ -57,7 +57,7 @@ MODELS = {
 
 
 def hkbu_job(
-    model: BenchmarkModel, network: Network, workers: int, workers_per_node: int = GPUS_PER_NODE
+    model: BenchmarkModel, network: Interconnect, workers: int, workers_per_node: int = GPUS_PER_NODE
 ) -> FullSizeJob:
     """Return the job of `workers` GPUs, each as fast as the authors measured."""
     collectives = {"launch_overhead": network.launch_overhead}

@@ -22,7 +22,7 @@ from geartrain.papers.shared.fingerprint import option_values, run_values, short
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.papers.shared.setups import with_state_on_device
 from geartrain.planning.types import PlanRequest
-from geartrain.run.arguments import StrategyLike, TaskLike, resolve_task
+from geartrain.run.arguments import StrategyLike, TaskLike, resolve_strategy, resolve_task
 from geartrain.run.options import RunOptions
 from geartrain.simulator.cluster import Cluster, Placement
 from geartrain.simulator.cluster.overrides import NodeOverride
@@ -35,7 +35,6 @@ from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_cluster, resolve_workload
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
-from geartrain.training.core.strategy import Strategy
 from geartrain.training.results.run_result import RunResult
 from geartrain.training.shares import even_split_size
 from geartrain.tuning.compare.single_run import execute_run
@@ -72,7 +71,7 @@ class FullSizeJob:
         return RunSpec(
             workload=resolve_workload(self.workload, cluster),
             cluster=cluster,
-            strategy=with_state_on_device(_as_strategy(strategy)),
+            strategy=with_state_on_device(resolve_strategy(strategy)),
             ranks=self.workers,
             batch=self.batch,
             compute_model=self.compute,
@@ -365,7 +364,3 @@ def _first_crossing(points: Sequence[tuple[int, float]], target: float) -> float
         if after >= target:
             return start + (end - start) * (target - before) / (after - before)
     return math.inf
-
-
-def _as_strategy(strategy: StrategyLike) -> Strategy:
-    return parse(strategy) if isinstance(strategy, str) else strategy

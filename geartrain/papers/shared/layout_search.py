@@ -19,11 +19,11 @@ PCIE_BANDWIDTH = "4.87 GB/s"
 """Bus bandwidth of all-reduces on the server's eight GPUs: 0.2153 ms per MiB in Galvatron's code."""
 
 
-def titan_server(memory_gib: int = 24) -> Cluster:
+def titan_server() -> Cluster:
     """Return a server with eight TITAN RTX on PCIe 3.0."""
     device = {
         "name": "TITAN-RTX",
-        "memory": f"{memory_gib} GiB",
+        "memory": "24 GiB",
         "memory_bandwidth": "672 GB/s",
         "multiprocessors": 72,
         "flops": {"fp32": "16.3 TFLOP/s"},

@@ -10,7 +10,7 @@ from geartrain.common.errors import InsufficientMemoryError
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainingJob
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import search, tune_strategy_options
-from geartrain.run.arguments import StrategyLike
+from geartrain.run.arguments import StrategyLike, resolve_strategy
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies import parse
@@ -78,7 +78,7 @@ def tune(job: FullSizeJob, method: Timeable) -> Timeable:
     """Return `method` with the best values of the options that it does not name. None of them changes learning."""
     if isinstance(method, Timed):
         return method
-    start = parse(method) if isinstance(method, str) else method
+    start = resolve_strategy(method)
     if isinstance(start, LayoutSearch) or start.effect != "exact":  # a search tunes itself
         return start
     _, named = split_name_and_options(str(method))

@@ -8,7 +8,7 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.papers.dear.tuner import BayesianTuner
-from geartrain.papers.shared.hkbu_cluster import MODELS, Network, hkbu_job
+from geartrain.papers.shared.hkbu_cluster import MODELS, Interconnect, hkbu_job
 from geartrain.simulator.prediction.analytical import predict
 
 MEGABYTE = 1e6
@@ -49,7 +49,7 @@ def steps_of(x):
 
 @functools.cache
 def resnet50_job(latency):
-    network = Network(bandwidth="2 GB/s", latency=latency, launch_overhead="0 s", all_reduce="ring")
+    network = Interconnect(bandwidth="2 GB/s", latency=latency, launch_overhead="0 s", all_reduce="ring")
     return hkbu_job(MODELS["ResNet-50"], network, 64)
 
 

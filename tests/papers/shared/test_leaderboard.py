@@ -35,7 +35,7 @@ BOARD = recorded_leaderboard()
 CNN = TRAINED_JOBS[0]
 VGG = PREDICTED_JOBS[1]
 DLRM = PREDICTED_JOBS[4]
-SLOW, PAIRS, FAST, STRAGGLER = CPU_NETWORKS
+SLOW, FAST, STRAGGLER = CPU_NETWORKS
 DIGITS = TrainedJob(name="digits", task="digits", target=0.6, metric="accuracy", batch=64, max_steps=60, workers=2)
 LOCAL_SGD = RankedMethod.of("local_sgd:period=4")
 STANZA = RankedMethod.of("stanza")
@@ -69,16 +69,16 @@ def test_the_interval_is_that_of_a_paired_t_test():
 @pytest.mark.parametrize(
     ("ours", "expected"),
     [
-        ([5, 5, 6], "faster"),
-        ([9.7, 9.7, 9.7], "no clear difference"),
-        ([4, 9, 11], "no clear difference"),
-        ([20, 21, 19], "slower"),
-        ([1, 1, None], "no result"),
-        ([], "no result"),
+        ([5, 5, 6], True),
+        ([9.7, 9.7, 9.7], False),
+        ([4, 9, 11], False),
+        ([20, 21, 19], False),
+        ([1, 1, None], False),
+        ([], False),
     ],
 )
-def test_a_difference_needs_five_percent_and_an_interval_that_excludes_one(ours, expected):
-    assert Cell(Measurement(seconds=ours), Measurement(seconds=[10, 10, 10])).outcome == expected
+def test_a_gain_needs_five_percent_and_an_interval_that_excludes_one(ours, expected):
+    assert Cell(Measurement(seconds=ours), Measurement(seconds=[10, 10, 10])).is_faster == expected
 
 
 @pytest.mark.parametrize(
@@ -105,13 +105,11 @@ def test_a_changed_job_or_prediction_makes_a_cell_stale(empty_records):
     assert what_changed(STANZA, job, network)
 
 
-@pytest.mark.parametrize(
-    ("loss", "is_provisional", "expected"), [(1, False, [[9], [9]]), (1, True, [[5], [9]]), (2, False, [[5], []])]
-)
-def test_an_update_keeps_current_times_and_all_settings(loss, is_provisional, expected, empty_records, monkeypatch):
+@pytest.mark.parametrize(("loss", "expected"), [(1, [[9], [9]]), (2, [[5], []])])
+def test_an_update_keeps_current_times_and_all_settings(loss, expected, empty_records, monkeypatch):
     monkeypatch.setattr(update, "row_fingerprint", lambda method, job: {"loss": loss})
     monkeypatch.setattr(CellTrainer, "measure", lambda self, earlier: replace(earlier, seconds=[5]))
-    cell = Measurement(strategy="local_sgd", batch=16, seconds=[9], is_provisional=is_provisional)
+    cell = Measurement(strategy="local_sgd", batch=16, seconds=[9])
     save_row(LOCAL_SGD, DIGITS, Row(fingerprint={"loss": 1}, cells={SLOW.name: cell, FAST.name: cell}))
     update_cell(LOCAL_SGD, DIGITS, SLOW, None)
     cells = load_row(LOCAL_SGD, DIGITS).cells.values()
@@ -137,12 +135,6 @@ def test_tuning_finds_a_distant_optimum_that_all_seeds_reach(highest_stable, mon
     monkeypatch.setattr(CellTrainer, "train_seeds", train_seeds)
     found = CellTrainer(LOCAL_SGD, DIGITS, SLOW, None, {}).measure(Measurement())
     assert (parse(found.strategy).period, found.batch, found.lr_scale) == (256, 4096, highest_stable)
-
-    # Recorded times stay only if their setting is the best.
-    recorded = replace(found, lr_scale=8, seconds=[9], is_provisional=True)
-    trainer = CellTrainer(LOCAL_SGD, DIGITS, SLOW, None, {})
-    assert trainer.measure(recorded) == replace(recorded, is_provisional=False)
-    assert trainer.measure(replace(recorded, batch=2048)) == found
 
 
 @pytest.mark.parametrize(("leader_steps", "skips"), [(100, True), (400, False), (90, False)])

@@ -80,8 +80,8 @@ class CachedGear(Strategy):
         accumulate: uses of an item whose gradients are summed for one backward pass of the encoder; none: the encoder
             is frozen, and encodes each item once, in eval mode. A lookup without a gradient, such as masked padding,
             is not a use.
-        encoder_workers: workers that run the encoder; the others run the head. none: all but a quarter, and at least
-            one for the head. A single worker runs both.
+        encoder_workers: workers that run the encoder; the others run the head. none: a quarter of the workers, and
+            at least one, run the head. A single worker runs both.
 
     Costs, per step: all workers receive the batch's item ids, and each head worker every new encoding. Each head worker
     sends one gradient per due item. Both groups all-reduce their own gradients. For an evaluation, the encoder's

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
 
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.intervals import Interval, ratio_interval
 from geartrain.papers.shared.leaderboard.jobs import JOBS, Job, NamedNetwork, TrainedJob
 from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, TUNED_DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.record import Measurement, load_row
-
-Outcome = Literal["faster", "no clear difference", "slower", "no result"]
 
 
 @dataclass(frozen=True)
@@ -33,16 +30,10 @@ class Cell:
         return ratio_interval(ratios)
 
     @property
-    def outcome(self) -> Outcome:
-        """A difference counts if it is at least `MIN_GAIN`, and its interval excludes 1."""
+    def is_faster(self) -> bool:
+        """Whether the speedup is at least `MIN_GAIN`, and its interval excludes 1."""
         speedup = self.speedup
-        if speedup is None:
-            return "no result"
-        if speedup.estimate >= MIN_GAIN and speedup.low > 1:
-            return "faster"
-        if speedup.estimate <= 1 / MIN_GAIN and speedup.high < 1:
-            return "slower"
-        return "no clear difference"
+        return speedup is not None and speedup.estimate >= MIN_GAIN and speedup.low > 1
 
 
 class Leaderboard:

@@ -40,14 +40,13 @@ class NamedNetwork:
 
 CPU_NETWORKS = (
     NamedNetwork("20 Mbit/s", "cpu-slow.toml"),
-    NamedNetwork("200 Mbit/s", "cpu-pairs.toml"),
     NamedNetwork("10 Gbit/s", "cpu-fast.toml"),
     NamedNetwork("straggler", "cpu-straggler.toml"),
 )
 GPU_NETWORKS = (
     NamedNetwork("two regions", "dtfm-worldwide"),
     NamedNetwork("10 Gbit/s", "ethernet-10g"),
-    NamedNetwork("two servers", "v100x8-25g"),
+    NamedNetwork("two nodes", "v100x8-25g"),
     NamedNetwork("100 Gbit/s", "ethernet-100g"),
     NamedNetwork("straggler", "gpu-straggler.toml"),
 )

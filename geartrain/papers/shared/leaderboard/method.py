@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 from dataclasses import dataclass
 
+from geartrain.training.core.strategy_parser import split_name_and_options
+
 
 @dataclass(frozen=True)
 class RankedMethod:
@@ -40,15 +42,18 @@ class RankedMethod:
 
     def variants(self) -> list[str]:
         """Return a strategy for each combination of the alternatives. Some may be invalid."""
-        options = _split_options(self.space)
+        _, options = split_name_and_options(self.space)
         combinations = itertools.product(*(text.split("|") for text in options.values()))
         return [self._format(dict(zip(options, values, strict=True))) for values in combinations]
 
     def neighbors(self, strategy: str) -> list[str]:
         """Return the strategies that differ from `strategy` by one step in one option. Some may be invalid."""
-        current = _split_options(self.variants()[0]) | _split_options(strategy)
+        _, alternatives = split_name_and_options(self.space)
+        _, defaults = split_name_and_options(self.variants()[0])
+        _, given = split_name_and_options(strategy)
+        current = defaults | given
         found = []
-        for option, text in _split_options(self.space).items():
+        for option, text in alternatives.items():
             values = text.split("|")
             if text.isdigit():
                 number = int(current[option])
@@ -60,14 +65,6 @@ class RankedMethod:
     def _format(self, options: dict[str, str]) -> str:
         items = ",".join(f"{option}={value}" for option, value in options.items())
         return f"{self.strategy_name}:{items}" if items else self.strategy_name
-
-
-def _split_options(strategy: str) -> dict[str, str]:
-    options = {}
-    for item in filter(None, strategy.partition(":")[2].split(",")):
-        option, _, value = item.partition("=")
-        options[option] = value
-    return options
 
 
 TUNED_DDP = RankedMethod("ddp tuned", "ddp")

@@ -28,7 +28,6 @@ class Measurement:
         exact_steps: For exact training, the steps to the target for each seed. All exact methods share these.
         unused_workers: How many of the job's workers `auto` left out.
         failure: Why the method cannot run the job.
-        is_provisional: Whether the setting has yet to be compared with all its neighbors.
     """
 
     strategy: str = ""
@@ -38,7 +37,6 @@ class Measurement:
     exact_steps: Sequence[float] = ()
     unused_workers: int = 0
     failure: str = ""
-    is_provisional: bool = False
 
     @property
     def has_run(self) -> bool:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from geartrain.papers.shared.leaderboard.board import Cell
 
-PROVISIONAL_MARK = "†"
-
 
 def format_speedup(ratio: float) -> str:
     """Return a ratio with two digits, like "0.42", "2.8" or "130"."""
@@ -24,5 +22,4 @@ def cell_text(cell: Cell) -> str:
         return "missed"
     if cell.speedup is None:
         return "no baseline"
-    mark = PROVISIONAL_MARK if measurement.is_provisional else ""
-    return format_speedup(cell.speedup.estimate) + mark
+    return format_speedup(cell.speedup.estimate)

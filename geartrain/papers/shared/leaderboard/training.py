@@ -64,7 +64,7 @@ class CellTrainer:
     cores: int = 1
 
     def measure(self, earlier: Measurement) -> Measurement:
-        """Return the cell's result. Tuning starts from the setting of `earlier`, whose times must be current."""
+        """Return the cell's result. Tuning starts from the setting of `earlier`, if it has one."""
         start = Setting(self.method.variants()[0], self.job.batch)
         if self.method.is_tuned and earlier.strategy:
             strategy = start.strategy if self._is_exact else earlier.strategy
@@ -79,14 +79,13 @@ class CellTrainer:
         finalists: list[Measurement] = []
 
         def confirm(setting: Setting) -> bool:
-            is_recorded = setting == start and earlier.times and not self._is_exact
-            finalists.append(earlier if is_recorded else self.train_seeds(setting))
+            finalists.append(self.train_seeds(setting))
             return bool(finalists[-1].times) or len(finalists) == _MAX_FINALISTS
 
         gain = 1.0 if self._is_exact else MIN_GAIN
         race = partial(tune, min_gain=gain, processes=self.cores, report=logger.info)
         race(self.score, [start], self._neighbors, confirm=confirm)
-        return replace(finalists[-1], is_provisional=False)
+        return finalists[-1]
 
     def score(self, setting: Setting, time_limit: float) -> TuningScore:
         """Train a setting on the tuning seed until it reaches the target, or cannot do so in `time_limit` seconds."""

@@ -1,10 +1,9 @@
-"""Finds the leaderboard's cells that are missing, provisional or out of date, and measures them."""
+"""Finds the leaderboard's cells that are missing or out of date, and measures them."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
@@ -51,11 +50,11 @@ def what_changed(method: RankedMethod, job: Job, network: NamedNetwork) -> list[
 
 
 def update_cell(method: RankedMethod, job: Job, network: NamedNetwork, folder: Path) -> None:
-    """Measure and save a cell, unless it is current and fully tuned. `folder` keeps finished trainings."""
+    """Measure and save a cell, unless it is current. `folder` keeps finished trainings."""
+    if not what_changed(method, job, network):
+        return
     row = load_row(method, job)
     cells = dict(row.cells)
-    if not what_changed(method, job, network) and not cells[network.name].is_provisional:
-        return
     fingerprint = row_fingerprint(method, job)
     if changed_values(row.fingerprint, fingerprint):
         # The other cells are out of date too, and must not be saved under the new fingerprint.
@@ -66,10 +65,10 @@ def update_cell(method: RankedMethod, job: Job, network: NamedNetwork, folder: P
         cells[network.name] = fastest_variant(method, full_size_job(method, job, network))
     else:
         trainer = CellTrainer(method, job, network, folder, _recorded_exact_steps(job), default_num_cores())
-        # A new cell starts from the setting of the next network, or else of the last one that was tuned.
+        # Tuning starts from this cell's earlier setting, from that of the next network, or from the last one tuned.
         later = [cells[each.name] for each in job.networks[job.networks.index(network) :] if each.name in cells]
         similar = next(iter([*later, *reversed(cells.values())]), Measurement())
-        cells[network.name] = trainer.measure(cells.get(network.name, replace(similar, seconds=())))
+        cells[network.name] = trainer.measure(similar)
     save_row(method, job, Row(fingerprint=fingerprint, cells=cells))
 
 
