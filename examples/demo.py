@@ -30,7 +30,7 @@ IMAGES_SHOWN = 4
 SHADES = " .:+#"
 
 TRAIN = "Train on handwritten digits with two processes (measured)"
-COMPARE = "Compare four strategies at one batch size on 50 Mbit/s links (simulated)"
+COMPARE = "Compare the time to 90 % accuracy on 50 Mbit/s links (simulated)"
 ELASTIC = "Add a node during training, and then kill it (measured)"
 
 

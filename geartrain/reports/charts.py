@@ -60,7 +60,7 @@ _MAX_MARKERS = 12  # a line with more points shows a marker at only some of them
 _MAX_LABEL_LENGTH = 46
 _MAX_TICKS = 6
 _LEGEND_PIXELS = 300
-_LEGEND_SYMBOL_PIXELS = 30
+_LEGEND_SYMBOL_PIXELS = 38  # with the padding, which leaves space for a wider fallback font
 _PIXELS_PER_CHARACTER = 6
 _MIN_RANGE_FOR_LOG_SCALE = 30
 _DISPLAY_UNITS = {
@@ -274,7 +274,7 @@ def _series_legend(names: Sequence[str]) -> dict[str, Any]:
     columns = len(names)
     if sum(widths) > _LEGEND_PIXELS:
         columns = max(1, _LEGEND_PIXELS // max(widths))
-    return {"labelExpr": _WRAP_LABEL_EXPRESSION, "direction": "horizontal", "columns": columns, "columnPadding": 14}
+    return {"labelExpr": _WRAP_LABEL_EXPRESSION, "direction": "horizontal", "columns": columns, "columnPadding": 22}
 
 
 def _target_layers(target: float, text: str, y: Mapping[str, Any]) -> list[alt.Chart]:
