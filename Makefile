@@ -17,10 +17,13 @@ unexport PYTHONDONTWRITEBYTECODE
 # Lists the files that use a marker, which saves collecting all the others.
 marked = $$(grep -rlE --include="test_*.py" "mark\.($(1))\b" tests)
 
-# Runs the tests that the options $(1) select, each in the environment that it needs. Emulated networks are tested alone
-# because those tests measure real time. pytest exits with 5 if it selects nothing.
-define run_tests
+# Together, these two run the tests that the options $(1) select. pytest exits with 5 if it selects nothing.
+define run_ordinary_tests
 	$(BIN)/pytest -q $(1) -n $(JOBS) --dist $(2) -m "not (emu or gpu or newest_torch)" || [ $$? -eq 5 ]
+endef
+
+# Emulated networks are tested alone because those tests measure real time. Other frameworks have their own environment.
+define run_special_tests
 	$(BIN)/pytest -q $(1) -m "emu or gpu" $(call marked,emu|gpu) || [ $$? -eq 5 ]
 	@$(MAKE) -s .venv-newest/.all
 	$(NEWEST_PYTEST) -q $(1) -n $(JOBS) -m newest_torch $(call marked,newest_torch) || [ $$? -eq 5 ]
@@ -35,7 +38,7 @@ SOAK_OPTIONS = --part '$(PART)' --passed-file $(SOAK_FILE)
 .NOTPARALLEL:
 
 help:
-	@echo "make demo         train a model, use it, and compare four methods, in about two minutes"
+	@echo "make demo         train a model, use it, and compare four methods, in about 90 seconds"
 	@echo "make test         lint, then run the quick tests of every package"
 	@echo "make test-part    run every test of PART=diloco or PART=training/checkpoint, also slow ones"
 	@echo "make test-all     what CI runs: also longer tests, datasets, browser and the newest PyTorch"
@@ -108,12 +111,16 @@ test-quick: .venv/.dev
 
 test-part: .venv/.all
 	@test -n '$(PART)' || { echo "name a strategy or a folder: make test-part PART=diloco"; exit 2; }
-	$(call run_tests,--part '$(PART)',load)
+	$(call run_ordinary_tests,--part '$(PART)',load)
+	$(call run_special_tests,--part '$(PART)')
 
-test-all: test test-extended test-newest
+test-all: test test-newest test-extended
 
+# Only the last run can be shortened by a DEADLINE; see tests/deadline.py.
 test-extended: .venv/.all
-	$(call run_tests,--tier extended,loadfile)
+	$(call run_special_tests,--tier extended)
+	$(call run_ordinary_tests,--tier extended --files small,loadfile)
+	$(call run_ordinary_tests,--tier extended --files large $(if $(DEADLINE),--deadline $(DEADLINE)),loadfile)
 
 # What depends on PyTorch's internals, and so is repeated on its newest and oldest releases.
 TORCH_INTERNALS = tests/{common/torch_compat,fake_cuda} \
@@ -127,7 +134,8 @@ test-newest: .venv-newest/.all
 	$(NEWEST_PYTEST) -q --tier quick -n $(JOBS) --dist loadfile $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY)
 
 soak: .venv/.all
-	$(call run_tests,--tier slow $(SOAK_OPTIONS),worksteal)
+	$(call run_ordinary_tests,--tier slow $(SOAK_OPTIONS),worksteal)
+	$(call run_special_tests,--tier slow $(SOAK_OPTIONS))
 	@$(MAKE) -s .venv-oldest/.all
 	.venv-oldest/bin/pytest -q --tier quick $(SOAK_OPTIONS) -n $(JOBS) --dist loadfile \
 	  $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY) || [ $$? -eq 5 ]

@@ -1,6 +1,10 @@
 """The tiers together run each test once, a part gets all of its tests, and a soak resumes."""
 
+import time
+
 import pytest
+
+from tests.deadline import MAX_CASES_OF_SMALL_FILE
 
 SUITE = """
 import pytest
@@ -98,6 +102,24 @@ def test_a_resumed_run_repeats_only_what_did_not_pass(pytester):
     run(pytester, "--passed-file", "soak/passed")
     reports = run(pytester, "--passed-file", "soak/passed").getreports("pytest_runtest_logreport")
     assert {report.head_line for report in reports} == {"test_fails", "test_leaks", "test_skips"}
+
+
+def test_small_and_large_files_together_hold_every_test(pytester):
+    suite = "import pytest\n@pytest.mark.parametrize('case', range({}))\ndef test_cases(case): pass"
+    limit = MAX_CASES_OF_SMALL_FILE
+    pytester.makepyfile(test_small=suite.format(limit), test_large=suite.format(limit + 1))
+    assert len(passed(pytester, "-p", "tests.deadline", "--files", "small")) == limit
+    assert len(passed(pytester, "-p", "tests.deadline", "--files", "large")) == limit + 1
+
+
+@pytest.mark.parametrize(("seconds_left", "cases"), [(3600, [1, 2, 3]), (-1, [1])])
+def test_after_the_deadline_each_test_runs_one_case(pytester, seconds_left, cases):
+    pytester.makepyfile(
+        test_large="import pytest\n@pytest.mark.parametrize('case', [1, 2, 3])\ndef test_cases(case): pass",
+        test_small="def test_first(): pass\ndef test_second(): pass",
+    )
+    names = passed(pytester, "-p", "tests.deadline", f"--deadline={time.time() + seconds_left}")
+    assert names == ["test_first", "test_second", *(f"test_cases[{case}]" for case in cases)]
 
 
 @pytest.mark.parametrize("prefix", ["", "def test_it(): "], ids=["module", "function"])
