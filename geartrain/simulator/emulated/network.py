@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -48,6 +49,7 @@ NEGLIGIBLE_DELAY = 100e-6
 _MAX_DELAY_RATIO = 1.25
 _MIN_DELAY_RATIO = 0.9
 _DELAY_TOLERANCE_SECONDS = 200e-6
+_PING_RETRY_PAUSES = (0.5, 1.0, 2.0, 4.0)  # seconds
 
 DELAY_RELAY_PIDS: set[int] = set()
 """Process IDs of the running packet-delay relays that this process started."""
@@ -298,10 +300,21 @@ class EmulatedNetwork:
         networks = self._host_netns[hosts[a].name], self._host_netns[hosts[b].name]
         return ping(*networks, hosts[b].address)
 
+    def _measure_delay(self, a: int, b: int, requested: float) -> PingResult:
+        """Measure the latency between two hosts, and again if it is wrong: a burst of load can delay all messages."""
+        measured = self._ping(a, b)
+        for pause in _PING_RETRY_PAUSES:
+            if _is_accurate(requested, measured):
+                break
+            time.sleep(pause)
+            measured = self._ping(a, b)
+        return measured
+
     def _collect_network_info(self) -> NetworkInfo:
         hosts = self.plan.hosts
         pings = tuple(
-            (hosts[a].name, hosts[b].name, requested, self._ping(a, b)) for a, b, requested in self.plan.latencies
+            (hosts[a].name, hosts[b].name, requested, self._measure_delay(a, b, requested))
+            for a, b, requested in self.plan.latencies
         )
         if self._delay_method != "none":
             for entry in pings:
@@ -337,13 +350,16 @@ def _relay_delays(edge: EmulatedLink, base_delay: float) -> list[tuple[float, di
     return delays
 
 
+def _is_accurate(requested: float, measured: PingResult) -> bool:
+    if requested <= NEGLIGIBLE_DELAY:
+        return True
+    shortest = requested * _MIN_DELAY_RATIO - _DELAY_TOLERANCE_SECONDS
+    longest = requested * _MAX_DELAY_RATIO + _DELAY_TOLERANCE_SECONDS
+    return shortest <= measured.minimum <= longest
+
+
 def _check_measured_delay(source: str, target: str, requested: float, measured: PingResult) -> None:
-    if (
-        requested > NEGLIGIBLE_DELAY
-        and not requested * _MIN_DELAY_RATIO - _DELAY_TOLERANCE_SECONDS
-        <= measured.minimum
-        <= requested * _MAX_DELAY_RATIO + _DELAY_TOLERANCE_SECONDS
-    ):
+    if not _is_accurate(requested, measured):
         raise ConfigurationError(
             f"the latency from {source} to {target} should be {format_time(requested)}, but the fastest of "
             f"{measured.num_samples} messages took {format_time(measured.minimum)}; "

@@ -126,11 +126,13 @@ def apply_link_state(
     bandwidth = round(
         min(path.bandwidth, state.bandwidth * (mtu + ETHERNET_HEADER_BYTES) / (mtu - TCP_IP_HEADER_BYTES))
     )
-    size = token_bucket_bytes(bandwidth, mtu)
     if single_path:
+        # The bucket keeps its size. A queued frame that is larger than the bucket would block the link.
+        size = token_bucket_bytes(path.bandwidth, mtu)
         limit = 1 if state.down else QUEUE_BYTES
         route.tc("change", "tbf", device, handle=_ROOT_QDISC_HANDLE, rate=bandwidth, burst=size, limit=limit)
     else:
+        size = token_bucket_bytes(bandwidth, mtu)
         route.tc("change-class", "htb", device, handle=_ROOT_QDISC_HANDLE + index + 1, parent=_ROOT_QDISC_HANDLE,
                  rate=bandwidth, ceil=bandwidth,
                  burst=size, cburst=size, quantum=mtu)  # fmt: skip

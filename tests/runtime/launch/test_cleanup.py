@@ -23,7 +23,7 @@ from tests.simulator.emulated.support import CAN_ADD_DELAYS, cluster, live_resou
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
-LATENCY = "1 ms" if CAN_ADD_DELAYS else "0 s"  # a delay may add a relay process, which must end too
+LATENCY = "10 ms" if CAN_ADD_DELAYS else "0 s"  # a delay may add a relay process, which must end too
 PLAN = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency=LATENCY))), 3))
 
 

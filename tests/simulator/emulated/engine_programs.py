@@ -86,3 +86,11 @@ def send_to_server(ctx: Context) -> None:
         return
     for source in range(ctx.num_workers):
         dist.recv(tensor, group=ctx.everyone, group_src=source)
+
+
+def time_long_transfer(ctx: Context) -> float:
+    """Return the seconds that 40 MB take from rank 0 to rank 1."""
+    tensor = torch.ones(10_000_000)
+    start = ctx.clock.now()
+    dist.broadcast(tensor, src=0, group=ctx.workers)
+    return ctx.clock.now() - start

@@ -125,6 +125,13 @@ def test_injected_faults_slow_devices_and_cut_links():
     assert max(end - start for start, end in pairwise(starts)) >= 0.2, "nothing gets through while the link is down"
 
 
+def test_transfer_continues_when_its_link_slows_down():
+    """Large frames are queued when the fault begins. They must not block the link until it ends."""
+    fault = InjectedFault(at=0.4, link=0, action="bandwidth 80 Mbit/s for 40 s")
+    record = run(engine_programs.time_long_transfer, on=STAR.model_copy(update={"events": (fault,)}))
+    assert record.results[1] < 30
+
+
 def test_background_task_takes_device_time():
     (took,) = run(engine_programs.time_background_task, 1, compute=ConstantCompute(0.02)).results
     assert 0.09 <= took <= 0.3  # making the tensor is an operation, too
