@@ -120,6 +120,17 @@ def test_the_first_review_of_auto_uses_the_links_that_were_measured_at_the_start
     assert sorted(json.loads((tmp_path / "bandwidths").read_text())) == [1e9, 2e9]
 
 
+@pytest.mark.extended
+def test_auto_times_the_share_that_a_node_has_with_one_peer(tmp_path, monkeypatch):
+    def measure_step_times(ctx, task, num_samples):
+        (tmp_path / "samples").write_text(str(num_samples))
+        return [1e-3]
+
+    monkeypatch.setattr(run_choice, "measure_step_times", measure_step_times)
+    run_job(tmp_path, [Node()], strategy="auto", steps=2)
+    assert int((tmp_path / "samples").read_text()) == BATCH // 2
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
 @settings(max_examples=12, deadline=None, phases=[Phase.generate])

@@ -234,7 +234,7 @@ class _Chooser:
 
         program = _HardwareMeasurement(
             task=self.request.task,
-            samples=self.request.options.micro_batch or math.ceil(run.batch / run.workers),
+            samples=self._samples_to_time(),
             times_step=plain.fits_with_margin and self._weights_fit(nominal),
             flop_per_sample=job.workload.model_flop if self.request.workload is not None else None,
             dtype=_DTYPES.get(job.workload.dtype, torch.float32),
@@ -255,6 +255,17 @@ class _Chooser:
             own_probe = LinkProbe(link=found.links[found.nodes[found.own_rank]], seconds=found.probe_seconds)
             choice = replace(self._with_standby_nodes(job, choice, found), own_probe=own_probe)
         return choice.with_reason("Measured", found.describe())
+
+    def _samples_to_time(self) -> int:
+        """Return the size of the batch on which each worker times its step."""
+        if self.request.options.micro_batch:
+            return self.request.options.micro_batch
+        run = self.request.run
+        samples = math.ceil(run.batch / run.workers)
+        # An elastic node uses its step time only if another node shares the batch. Batch norm needs two samples.
+        if self.request.elastic is not None and samples > 2:
+            return math.ceil(samples / 2)
+        return samples
 
     def _with_standby_nodes(self, job: AutoJob, on_all_nodes: Choice, hardware: Hardware) -> Choice:
         """Choose the nodes of an elastic job. The layout stays one that fits on all, since any may take over."""
