@@ -10,6 +10,7 @@ DIGITS = ("digits", 64, 0.9)
 SPECIALIZED = {
     "cached_gear": ("packages-recommend", 8, 0.35),
     "distgnn": ("packages-graph", 512, 0.6),
+    "gossipfl": ("digits", 256, 0.9),  # with 8 samples per worker, the paper's density fails on some seeds
     "hybridsgd": ("sparse-linear", 1024, 0.55),
     "manycore_snn": ("spiking", 32, 0.8),
     "neighbor_sampling": ("packages-graph", 512, 0.6),
