@@ -16,7 +16,7 @@ from benchmarks.common.tasks import emulated_star
 from benchmarks.common.timing import format_ms, slowest_worker_seconds, time_after_barriers
 from geartrain.comm.collectives.ring import ring_all_reduce
 from geartrain.papers.switchml.method import SwitchML
-from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
+from geartrain.papers.switchml.protocol.transport import LossyDatagramSocket, SwitchAllReduce, run_switch
 from geartrain.simulator.cluster import LinkSpec, Placement, ServicePlacement
 from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.emulated.engine import EmulatedEngine
@@ -37,7 +37,8 @@ class AllReduceTimer:
     def __call__(self, ctx: Context) -> list[float]:
         control = ctx.group(range(ctx.world_size))
         if ctx.role != "worker":
-            ctx.spawn(lambda: run_switch(ctx, self.strategy.protocol_config), "serve", daemon=True)
+            socket = LossyDatagramSocket(ctx, self.strategy.protocol_config)
+            ctx.spawn(lambda: run_switch(ctx, self.strategy.protocol_config, socket), "serve", daemon=True)
             for worker in range(ctx.num_workers):
                 dist.recv(torch.zeros(1), group=control, group_src=worker)
             return []

@@ -195,7 +195,10 @@ def test_attached_strategy(text):
     assert_gpu_matches_cpu(run_attached, text, workers=1 if text == "single" else 2)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    "name",
+    # CI runs switchml, whose ranks wait for each other's sockets only on real processes.
+    [pytest.param(name, marks=pytest.mark.extended if name == "switchml" else pytest.mark.slow) for name in NAMES],
+)
 def test_strategy_checkpoints_and_resumes(name):
     assert_gpu_matches_cpu(run_resumed, name)

@@ -42,7 +42,7 @@ from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.packets import HEADER_BYTES
 from geartrain.papers.switchml.protocol.quantization import dequantize_cost, quantize_cost
 from geartrain.papers.switchml.protocol.sliding_window import num_header_only_packets
-from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
+from geartrain.papers.switchml.protocol.transport import LossyDatagramSocket, SwitchAllReduce, run_switch
 from geartrain.simulator.cluster.spec import Matrix
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.model import CostModel
@@ -387,11 +387,12 @@ class SwitchService(Service):
         self._ctx = ctx
         self._config = config
         self._shutdown_group = new_world_group(ctx)
+        self._socket = LossyDatagramSocket(ctx, config)  # workers wait for it before they load a checkpoint
 
     def run(self) -> None:
         """Serve packets in a daemon task until every worker has reported that it is finished."""
         ctx = self._ctx
-        ctx.spawn(lambda: run_switch(ctx, self._config), "serve", daemon=True)
+        ctx.spawn(lambda: run_switch(ctx, self._config, self._socket), "serve", daemon=True)
         messages = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
         works = []
         for worker, message in enumerate(messages):

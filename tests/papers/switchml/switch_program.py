@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
-from geartrain.papers.switchml.protocol.transport import SwitchAllReduce, run_switch
+from geartrain.papers.switchml.protocol.transport import LossyDatagramSocket, SwitchAllReduce, run_switch
 from geartrain.training.core.services import ServicePlacement
 
 SWITCH = (ServicePlacement("switch", "switch"),)
@@ -42,7 +42,8 @@ class SwitchSumProgram:
     def __call__(self, ctx):
         control = ctx.group(range(ctx.world_size))
         if ctx.role != "worker":
-            ctx.spawn(lambda: run_switch(ctx, self.settings), "serve", daemon=True)
+            socket = LossyDatagramSocket(ctx, self.settings)
+            ctx.spawn(lambda: run_switch(ctx, self.settings, socket), "serve", daemon=True)
             for worker in range(ctx.num_workers):
                 dist.recv(torch.zeros(1), group=control, group_src=worker)
             return None

@@ -159,9 +159,8 @@ class SwitchAllReduce:
         self._socket.close()
 
 
-def run_switch(ctx: Context, config: ProtocolConfig) -> None:
+def run_switch(ctx: Context, config: ProtocolConfig, socket: LossyDatagramSocket) -> None:
     """Run the switch forever. Raise `RunError` if workers wait too long for one that sends nothing."""
-    socket = LossyDatagramSocket(ctx, config)
     state = SwitchState(ctx.num_workers, socket.slots, config.values_per_packet)
     workers = range(ctx.num_workers)
     last_check = ctx.clock.now()
