@@ -50,7 +50,12 @@ class ExchangeTimes:
 
 
 def estimate_exchange_times(
-    ready: Sequence[float], backward_end: float, buckets: Sequence[BucketCost], *, blocking: bool = False
+    ready: Sequence[float],
+    backward_end: float,
+    buckets: Sequence[BucketCost],
+    *,
+    blocking: bool = False,
+    launch_delay: float = 0.0,
 ) -> ExchangeTimes:
     """Estimate the codec, transfer and stall times of one step.
 
@@ -59,7 +64,12 @@ def estimate_exchange_times(
         backward_end: Time at which backward ends, excluding codec time.
         buckets: Bucket costs, in start order.
         blocking: Whether each exchange blocks as soon as it starts.
+        launch_delay: Time for which the last bucket's encoding waits for the host. Earlier transfers continue.
     """
+    encode_times = [bucket.encode_time for bucket in buckets]
+    if launch_delay:
+        encode_times[-1] += launch_delay
+
     now = 0.0
     link_free_at = 0.0
     codec_time = 0.0
@@ -67,9 +77,9 @@ def estimate_exchange_times(
 
     # During backward, each bucket is encoded and sent. A codec with shared scales sends only those for now.
     arrivals: list[float] = []
-    for ready_time, bucket in zip(ready, buckets, strict=True):
+    for ready_time, bucket, encode_time in zip(ready, buckets, encode_times, strict=True):
         if bucket.scale_time is None:
-            compute_time = bucket.encode_time
+            compute_time = encode_time
             transfer_time = bucket.comm_time
         else:
             compute_time = bucket.scale_time
@@ -78,7 +88,7 @@ def estimate_exchange_times(
         now = max(now, ready_time + codec_time + exposed) + compute_time
         codec_time += compute_time
         if bucket.is_sequential:
-            link_free_at += compute_time
+            link_free_at += bucket.encode_time
         link_free_at = max(now, link_free_at) + transfer_time
         arrivals.append(link_free_at)
         if blocking:
@@ -90,8 +100,8 @@ def estimate_exchange_times(
     for index, bucket in enumerate(buckets):
         if bucket.scale_time is not None:
             exposed += max(0.0, arrivals[index] - now)
-            now = max(now, arrivals[index]) + bucket.encode_time
-            codec_time += bucket.encode_time
+            now = max(now, arrivals[index]) + encode_times[index]
+            codec_time += encode_times[index]
             link_free_at = max(now, link_free_at) + bucket.comm_time
             arrivals[index] = link_free_at
 
@@ -275,6 +285,7 @@ def _exchange_times(
 
     # Codecs launch many small kernels, so the host can become the bottleneck. Time the same operators on the host.
     codec_host = 0.0
+    launch_delay = 0.0
     if compute.host_per_kernel and any(bucket.encode_time or bucket.decode_time for bucket in buckets):
 
         def host_time(op_costs: Sequence[OpCost]) -> float:
@@ -284,9 +295,11 @@ def _exchange_times(
         codec_host = sum((launch.scale_time or 0.0) + launch.encode_time + launch.decode_time for launch in launches)
         host_at_backward_end = compute.host - workload.update_kernels * compute.host_per_kernel
         host_lead = compute.forward_backward - host_at_backward_end
-        buckets[-1] = _add_launch_delay_to_last_bucket(buckets, launches, host_lead)
+        launch_delay = _launch_delay(buckets, launches, host_lead)
 
-    times = estimate_exchange_times(ready, compute.forward_backward, buckets, blocking=blocking)
+    times = estimate_exchange_times(
+        ready, compute.forward_backward, buckets, blocking=blocking, launch_delay=launch_delay
+    )
     return buckets, replace(times, codec_host=codec_host)
 
 
@@ -312,10 +325,8 @@ def _step_cost(
     return with_server_memory(cost, placement, max((bucket.server_bytes for bucket in buckets), default=0))
 
 
-def _add_launch_delay_to_last_bucket(
-    buckets: Sequence[BucketCost], launches: Sequence[BucketCost], host_lead: float
-) -> BucketCost:
-    """Return the last gradient bucket's cost, including the device's wait for compression kernel launches.
+def _launch_delay(buckets: Sequence[BucketCost], launches: Sequence[BucketCost], host_lead: float) -> float:
+    """Return the seconds for which the device waits for the host to launch compression kernels.
 
     Args:
         buckets, launches: Costs of the buckets with codec times on the device and on the host.
@@ -323,8 +334,7 @@ def _add_launch_delay_to_last_bucket(
     """
     device = sum((bucket.scale_time or 0.0) + bucket.encode_time for bucket in buckets)
     host = sum((launch.scale_time or 0.0) + launch.encode_time for launch in launches)
-    launch_delay = max(0.0, host - device - host_lead)
-    return replace(buckets[-1], encode_time=buckets[-1].encode_time + launch_delay)
+    return max(0.0, host - device - host_lead)
 
 
 def _estimate_memory(

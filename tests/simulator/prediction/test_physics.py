@@ -196,6 +196,13 @@ def test_more_work_never_shortens_a_step(case, what):
 
 
 @pytest.mark.extended
+def test_codec_launches_do_not_make_small_batches_slower_on_a_slow_link():
+    case = Case(Model("llama3-8b", 4, 1536), Machines("h100", 4, 1, 125e6), "top_k", 16)
+    seconds = [replace(case, samples_per_worker=samples).predict_or_reject().step_time for samples in (16, 32, 48, 64)]
+    assert seconds == sorted(seconds)
+
+
+@pytest.mark.extended
 @law(cases(layouts(["eager"]), workers=(4, 8)), examples=8)
 def test_prediction_agrees_with_the_simulation_of_the_same_layout(case):
     predicted = case.predict_or_reject()
