@@ -24,6 +24,7 @@ def install(num_gpus):
     torch.cuda._maybe_exchange_device = functools.partial(_exchange_device)  # Dynamo needs a distinct object
     torch.cuda._get_device_properties = _device_properties
     torch.cuda._device_count_nvml = lambda: num_gpus
+    torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False  # imported by name; PyTorch 2.10 calls it
     torch.cuda._is_in_bad_fork = lambda: False
     torch.cuda._cudart = SimpleNamespace(cudaMemGetInfo=_free_and_total_bytes)
     torch.cuda._queued_calls.clear()  # checks of the hardware

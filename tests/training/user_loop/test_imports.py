@@ -34,7 +34,7 @@ print(json.dumps({name: module.__file__ for name, module in modules.items() if n
 def test_attach_imports_few_lines_and_nothing_of_the_upper_half():
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
-    files = json.loads(done.stdout)
+    files = json.loads(done.stdout.splitlines()[-1])  # in PyTorch 2.10, gloo prints too
     assert "geartrain.attach" in files
     assert [name for name in files if name.split(".")[1] in UPPER_HALF] == []
     assert sum(Path(file).read_bytes().count(b"\n") for file in files.values()) <= MAX_LINES
