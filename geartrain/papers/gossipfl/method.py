@@ -63,8 +63,7 @@ class GossipFL(DPSGD):
 
     Use it between many sites with slow links of different bandwidth. Do not use it for few workers on equal links,
     where models agree better with `local_sgd` for the same number of bytes. Batch-norm statistics stay local until the
-    end. All workers must take the same number of steps. Small batches can be unstable at the default density: on
-    `digits`, 8 workers stayed below 90 % accuracy on one of two seeds with 8 samples each, but on none with 32.
+    end. All workers must take the same number of steps.
 
     Example:
         >>> str(GossipFL(density=0.1, fast_fraction=1.0))
