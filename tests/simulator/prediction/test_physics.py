@@ -185,6 +185,8 @@ def test_slower_hardware_never_shortens_a_step(case, key):
 @pytest.mark.extended
 @law(cases(any_strategy), st.sampled_from(["samples", "layers"]), examples=40)
 def test_more_work_never_shortens_a_step(case, what):
+    if case.strategy == "auto":  # with more work, it may choose a method whose steps are shorter but learn less
+        reject()
     if what == "samples":
         more = replace(case, samples_per_worker=2 * case.samples_per_worker)
     else:
