@@ -29,6 +29,7 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Tune the small batch, and scale it in both ways. The claim is that this needs no further tuning."""
+    lab.use_seeds(8)  # Linear scaling is unstable, so with three the verdict differed between reruns.
     outcome = run_recipe(lab, RECIPE)
     recipe = outcome.recipe
     assert isinstance(recipe.task, ImageTask)
