@@ -6,12 +6,13 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
+from geartrain.common.tensor_trees import map_tensors
 from geartrain.papers.gear_training.padding import PaddingSide, ignores_padding, trim_padding
 from geartrain.training.task.dry_run import is_batch_norm
 from geartrain.training.task.evaluation import isolated_evaluation
@@ -135,7 +136,7 @@ class ItemEncoder(nn.Module):
         if isinstance(inputs, Tensor):
             output = self.module(inputs.to(device))
         else:
-            arguments = _map_tensors(inputs, lambda tensor: tensor.to(device))
+            arguments = map_tensors(dict(inputs), lambda tensor: tensor.to(device))
             mask = arguments.get("attention_mask")
             output = self.module(arguments) if self._is_sentence_transformer else self.module(**arguments)
 
@@ -184,7 +185,7 @@ class _Features:
         if isinstance(self._source, Tensor):
             return _select_rows(self._source, ids)
         if isinstance(self._source, Mapping):
-            return _map_tensors(self._source, lambda tensor: _select_rows(tensor, ids))
+            return cast(Inputs, map_tensors(dict(self._source), lambda tensor: _select_rows(tensor, ids)))
         if isinstance(self._source, Sequence):
             _check_ids(ids, len(self._source))
             return [self._source[item] for item in ids]
@@ -225,10 +226,6 @@ def _preprocess_texts(model: Any, texts: Sequence[str]) -> Mapping[str, Any]:
             "  upgrade sentence-transformers, or give model.tokenize(texts) as the features"
         )
     return dict(model.preprocess(list(texts), prompt=model.prompts.get(model.default_prompt_name)))
-
-
-def _map_tensors(inputs: Mapping[str, Any], function: Callable[[Tensor], Tensor]) -> dict[str, Any]:
-    return {name: function(value) if isinstance(value, Tensor) else value for name, value in inputs.items()}
 
 
 def _select_rows(features: Tensor, ids: list[int]) -> Tensor:
