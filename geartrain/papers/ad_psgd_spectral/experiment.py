@@ -40,6 +40,7 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Train on both rings and with delay-by-one for the same epochs, and time the speech model."""
+    lab.use_seeds(8)  # With three, the verdict differed between processors.
     outcome = run_recipe(lab, RECIPE)
     outcome.set_target_below(OURS, "exact")
     job = _full_size(lab.pick(short=4, default=RECIPE.workers))

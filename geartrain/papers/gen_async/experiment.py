@@ -78,6 +78,7 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Train with and without delays, and with delays on a sixteenth of the images."""
+    lab.use_seeds(8)  # With three, the verdict differed between processors.
     outcome = run_recipe(lab, RECIPE)
     gaps = {name: _gaps(runs) for name, runs in outcome.runs.items()}
     more_images = speedups(gaps["few images"], gaps["asynchronous"])
