@@ -29,6 +29,8 @@ claim, which you can repeat:
 geartrain reproduce stanza
 ```
 
+An experiment that only simulates takes a few minutes at most. One that trains takes up to half an hour on one core.
+
 Step times come from a simulation of the paper's full-size job, and learning from a real but small task. So an effect
 that we do not see does not refute the paper. One headline claim decides each verdict, including the quality that it
 promises. The paper's page has the other results."""
@@ -54,10 +56,14 @@ method but compared no outputs. Otherwise it is *our reading*, often of the abst
 "Our setting" marks models, clusters or baselines that we recalled or chose. Each method's learning rate is tuned. A
 method that misses a target trains again with ever longer schedules, until it has had its baseline's time.
 
-Most experiments ran before we chose their headline claims and these rules. We recovered their three seeds from the
-recorded mean, minimum and maximum, to three digits. Their differences in quality use Welch's unpaired interval, so
-`reproduce`, which pairs the seeds, can give another verdict. Where a method has changed since, we retrain it at
-its recorded learning rate, and keep the results of unchanged baselines.
+Processors round differently, and training amplifies the difference. So `reproduce` can find a claim inconclusive that
+we saw, or the reverse. Wherever that happened to us, we raised the number of seeds to eight.
+
+Most experiments ran before we chose their headline claims and these rules. For `ampnet`, `hybridsgd`, `kaldi-ng-sgd`,
+`manycore-snn`, `msann`, `pc-asgd`, `sasg`, `streams`, `switchml` and `symsgd`, we recovered the three seeds from the
+recorded mean, minimum and maximum, to three digits. Their differences in quality use Welch's unpaired interval, whereas
+`reproduce` pairs the seeds. Where a method has changed since, we retrain it at its recorded learning rate, and keep the
+results of unchanged baselines.
 
 Each record holds a fingerprint of the behavior of its methods and its experiment, which a test recomputes.
 

@@ -90,7 +90,7 @@ def test_short_form_runs_and_has_the_recorded_fingerprint(name):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", paper_names())
 def test_command_gives_the_recorded_verdict(name, tmp_path, capsys):
     code, out, _ = run_cli(capsys, "reproduce", name, "--json", "--out", str(tmp_path))

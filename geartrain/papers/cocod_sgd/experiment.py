@@ -41,6 +41,7 @@ CLUSTER = changed_cluster(
 
 def run(lab: Lab) -> Findings:
     """Train the four methods, and time them for both models."""
+    lab.use_seeds(8)  # With three, the verdict differed between reruns.
     outcome = run_recipe(lab, RECIPE)
     workers = lab.pick(short=2, default=WORKERS)
     jobs = {}
