@@ -194,6 +194,7 @@ class Scheduler:
         self._next_passive_time = inf
         self._sequence = 0
         self._killed: list[SimThread] = []
+        self._exiting: SimThread | None = None
         self._num_alive = 0
         self._finished = threading.Lock()
         self._finished.acquire()
@@ -221,6 +222,7 @@ class Scheduler:
         _current_thread.thread = thread
         thread.lock.acquire()
         try:
+            self._join_exiting_thread()
             if not self.stopping:
                 self._notify_thread_switch(thread)
                 thread.result = body()
@@ -251,7 +253,19 @@ class Scheduler:
             return
         next_thread = self._next_thread()
         if next_thread is not None:
+            self._exiting = thread
             self._resume_thread(next_thread)
+
+    def _join_exiting_thread(self) -> None:
+        """Wait until the thread that has just finished has also freed its thread-local state.
+
+        DTensor frees a thread's cache under a mutex, and releases the GIL meanwhile. Another thread that needs this
+        mutex waits for it with the GIL held, which freezes the whole process.
+        """
+        exiting = self._exiting
+        if exiting is not None:
+            exiting.os_thread.join()
+            self._exiting = None
 
     def run(self) -> None:
         """Run all threads to completion. Ctrl-C stops them and is re-raised."""
@@ -263,8 +277,9 @@ class Scheduler:
         except KeyboardInterrupt as interrupt:
             self.failure = interrupt
         self.stopping = True
-        for thread in [*self.threads, *self._killed]:
-            if thread.os_thread.is_alive():
+        # The thread that ran last may already be exiting, so it goes first. See `_join_exiting_thread`.
+        for thread in dict.fromkeys([self.running, *self.threads, *self._killed]):
+            if thread is not None and thread.os_thread.is_alive():
                 self._join_thread(thread)
         if self.failure is not None:
             raise self.failure
@@ -530,6 +545,7 @@ class Scheduler:
         if next_thread is not None:
             self._resume_thread(next_thread)
         current.lock.acquire()
+        self._join_exiting_thread()
         if self.stopping:
             raise SimulationStopped
         self._notify_thread_switch(current)

@@ -1,6 +1,7 @@
 """Tests that the scheduler runs threads deterministically in virtual time order."""
 
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -327,3 +328,23 @@ def test_collective_starts_when_last_rank_enters():
 
     ends = simulated(main, 3).results
     assert ends[0] == ends[1] == ends[2] > 2.0
+
+
+@pytest.mark.parametrize("seconds", [0.0, 1.0])
+def test_thread_local_state_is_freed_before_the_next_thread_runs(seconds):
+    order = []
+    local = threading.local()
+
+    class Cache:
+        def __del__(self):
+            time.sleep(0.02)  # releases the GIL, as freeing a tensor does
+            order.append("freed")
+
+    def body(kernel):
+        if seconds:
+            sleep(kernel, seconds)
+        local.cache = Cache()
+        order.append("ran")
+
+    run(body, body, body)
+    assert order == ["ran", "freed"] * 3
