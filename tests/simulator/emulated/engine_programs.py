@@ -50,6 +50,7 @@ def time_steps_with_faults(ctx: Context) -> list[tuple[float, float, float]]:
     while not timings or timings[-1][0] < 3.0:
         dist.barrier(ctx.workers)
         start = ctx.clock.now()
+        ctx.clock.sleep(0.0)  # The device must not begin before `start`, even if reading the clock was slow.
         with untimed():
             tensor[:] = start
         one = one * 1.0
