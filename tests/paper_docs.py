@@ -56,14 +56,11 @@ method but compared no outputs. Otherwise it is *our reading*, often of the abst
 "Our setting" marks models, clusters or baselines that we recalled or chose. Each method's learning rate is tuned. A
 method that misses a target trains again with ever longer schedules, until it has had its baseline's time.
 
-Processors round differently, and training amplifies the difference. So `reproduce` can find a claim inconclusive that
-we saw, or the reverse. Wherever that happened to us, we raised the number of seeds to eight.
+Processors round differently, and training amplifies the difference. So `reproduce` can reach another verdict if a
+result is close to a threshold. Wherever that happened to us, we raised the number of seeds to eight.
 
-Most experiments ran before we chose their headline claims and these rules. For `ampnet`, `hybridsgd`, `kaldi-ng-sgd`,
-`manycore-snn`, `msann`, `pc-asgd`, `sasg`, `streams`, `switchml` and `symsgd`, we recovered the three seeds from the
-recorded mean, minimum and maximum, to three digits. Their differences in quality use Welch's unpaired interval, whereas
-`reproduce` pairs the seeds. Where a method has changed since, we retrain it at its recorded learning rate, and keep the
-results of unchanged baselines.
+Most experiments ran before we chose their headline claims and these rules. Where a method has changed since, we
+retrain it at its recorded learning rate, and keep the results of unchanged baselines.
 
 Each record holds a fingerprint of the behavior of its methods and its experiment, which a test recomputes.
 

@@ -11,7 +11,7 @@ from geartrain.papers import readme
 from geartrain.papers.catalog import record_path, recorded_fingerprint, recorded_verdicts
 from geartrain.papers.readme import paper_names
 from geartrain.papers.result import Reproduction
-from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN, Parity
+from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.simulator.progress_display import make_progress
 from geartrain.strategies import STRATEGY_REGISTRY
@@ -97,8 +97,6 @@ def test_command_gives_the_recorded_verdict(name, tmp_path, capsys):
     assert code == 0
     rerun = Reproduction.from_json(out).findings
     for check, recorded in zip(rerun.claimed_checks, RECORDED[name].findings.claimed_checks, strict=True):
-        if isinstance(recorded.evidence, Parity):  # Some records lack the order of their seeds.
-            check = replace(check, evidence=replace(check.evidence, is_paired=recorded.evidence.is_paired))
         assert check.effect == recorded.effect, check.name
     assert (tmp_path / "figure.svg").stat().st_size > 1000
 

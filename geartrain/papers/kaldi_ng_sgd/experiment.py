@@ -51,6 +51,7 @@ SAMPLES_PER_SECOND = 400_000 / 90  # "every minute or two"
 
 def run(lab: Lab) -> Findings:
     """Train with both kinds of gradients for each number of jobs."""
+    lab.use_seeds(8)  # With three, the verdict differed between processors.
     outcome = run_recipe(lab, RECIPE)
     for name, method in RECIPE.methods.items():
         outcome.step_times[name] = step_time(_full_size_job(method.workers or RECIPE.workers), FULL_SIZE_STRATEGY)

@@ -31,6 +31,7 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Train with each method for the same steps, and count its uploads."""
+    lab.use_seeds(8)  # With three, the verdict differed between processors.
     outcome = run_recipe(lab, RECIPE)
     outcome.set_target_below("SASG", "SGD")
     uploads = {name: _uploads_per_step(outcome.runs[name]) for name in ("SASG", "LASG")}

@@ -15,7 +15,7 @@ from typing import Annotated, Literal
 from pydantic import PlainSerializer
 
 from geartrain.common.number_format import format_metric, format_number
-from geartrain.papers.shared.intervals import Interval, mean_interval, ratio_interval, unpaired_interval
+from geartrain.papers.shared.intervals import Interval, mean_interval, ratio_interval
 
 Effect = Literal[
     "seen", "larger than published", "inconclusive", "not testable here", "smaller than published", "not seen"
@@ -93,18 +93,15 @@ class Gain(_Values):
 
 @dataclass(frozen=True, kw_only=True)
 class Parity(_Values):
-    """The evidence of `parity`. `is_paired` says whether our values and the baseline's have the same order of seeds."""
+    """The evidence of `parity`. Our values and the baseline's have the same order of seeds."""
 
     rule: Literal["parity"] = "parity"
     baseline: Sequence[_Number]
     margin: _Number
     lower_is_better: bool
-    is_paired: bool = True
 
     def difference(self) -> Interval:
         """Return our quality minus the baseline's."""
-        if not self.is_paired:
-            return unpaired_interval(self.values, self.baseline)
         differences = [ours - theirs for ours, theirs in zip(self.values, self.baseline, strict=True)]
         return _Values(values=differences, has_seeds=self.has_seeds).interval()
 

@@ -24,19 +24,12 @@ def mean_interval(values: Sequence[float]) -> Interval:
     mean = sum(values) / len(values)
     if len(values) < 2 or not math.isfinite(mean):
         return Interval(mean)
-    return _t_interval(mean, variance(values) / len(values), len(values) - 1)
 
+    from scipy.special import stdtrit  # the quantile function of scipy.stats.t, which is much slower to import
 
-def unpaired_interval(first: Sequence[float], second: Sequence[float]) -> Interval:
-    """Return the mean of `first` minus that of `second`, with Welch's interval."""
-    difference = fmean(first) - fmean(second)
-    if min(len(first), len(second)) < 2 or not math.isfinite(difference):
-        return Interval(difference)
-    first_variance = variance(first) / len(first)
-    total_variance = first_variance + variance(second) / len(second)
-    share = first_variance / total_variance if total_variance else 0.5
-    degrees_of_freedom = 1 / (share**2 / (len(first) - 1) + (1 - share) ** 2 / (len(second) - 1))
-    return _t_interval(difference, total_variance, degrees_of_freedom)
+    quantile = float(stdtrit(len(values) - 1, (1 + CONFIDENCE) / 2))
+    half_width = quantile * math.sqrt(variance(values) / len(values))
+    return Interval(mean, mean - half_width, mean + half_width)
 
 
 def ratio_interval(ratios: Sequence[float]) -> Interval:
@@ -54,10 +47,3 @@ def ratio_interval(ratios: Sequence[float]) -> Interval:
     low = math.exp(interval.low) if all(ratio > 0 for ratio in ratios) else 0.0
     high = math.exp(interval.high) if all(ratio < math.inf for ratio in ratios) else math.inf
     return Interval(math.exp(interval.estimate), low, high)
-
-
-def _t_interval(estimate: float, variance_of_estimate: float, degrees_of_freedom: float) -> Interval:
-    from scipy.special import stdtrit  # the quantile function of scipy.stats.t, which is much slower to import
-
-    half_width = float(stdtrit(degrees_of_freedom, (1 + CONFIDENCE) / 2)) * math.sqrt(variance_of_estimate)
-    return Interval(estimate, estimate - half_width, estimate + half_width)

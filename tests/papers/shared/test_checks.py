@@ -11,7 +11,7 @@ from pydantic import TypeAdapter
 from scipy import stats
 
 from geartrain.papers.shared.checks import ClaimCheck, agreement, gain, parity, speedups, within
-from geartrain.papers.shared.intervals import ratio_interval, unpaired_interval
+from geartrain.papers.shared.intervals import ratio_interval
 
 ratios = st.lists(st.floats(0.01, 100) | st.sampled_from([0.0, math.inf, math.nan]), min_size=1, max_size=4)
 published_gains = st.none() | st.floats(1.01, 50)
@@ -83,10 +83,6 @@ def test_intervals_equal_those_of_scipys_t_tests():
     paired = parity("accuracy", ours, baseline, 0.01, lower_is_better=False).evidence.difference()
     cases = [
         (paired, stats.ttest_rel(ours, baseline).confidence_interval()),
-        (
-            unpaired_interval(ours, baseline[:3]),
-            stats.ttest_ind(ours, baseline[:3], equal_var=False).confidence_interval(),
-        ),
         (ratio_interval(ours), np.exp(stats.ttest_1samp(np.log(ours), 0).confidence_interval())),
     ]
     for interval, expected in cases:
