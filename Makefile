@@ -38,7 +38,7 @@ SOAK_OPTIONS = --part '$(PART)' --passed-file $(SOAK_FILE)
 .NOTPARALLEL:
 
 help:
-	@echo "make demo         train a model, use it, and compare four methods, in about 90 seconds"
+	@echo "make demo         train a model, use it, and compare four methods, in 30 to 90 seconds"
 	@echo "make test         lint, then run the quick tests of every package"
 	@echo "make test-part    run every test of PART=diloco or PART=training/checkpoint, also slow ones"
 	@echo "make test-all     what CI runs: also longer tests, datasets, browser and the newest PyTorch"
