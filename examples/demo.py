@@ -83,7 +83,7 @@ def compare_strategies() -> gt.Comparison:
         strategies=["parameter_server", "peer_to_peer", "ddp:exchange=ring", "gear"],
         cluster=CLUSTER,
         workers=4,
-        batch=128,
+        batch=16,  # one worker is fastest with this batch; a larger one would flatter the cluster
         target_metric=0.9,
         seeds=3,
         out=OUT / "compare",
@@ -175,8 +175,7 @@ def main() -> None:
     print_heading(f"2. {COMPARE}")
     comparison = compare_strategies()
     print(comparison)
-    print("\ngear is our reading of the paper. Its extra updates save steps at this batch")
-    print("size; `geartrain compare --search` also tunes the batch of each method.")
+    print("\ngear is our reading of the paper.")
     results = {TRAIN: training, COMPARE: comparison}
 
     print_heading(f"3. {ELASTIC}")

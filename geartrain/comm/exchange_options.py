@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Literal, get_args
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, get_args
 
 from geartrain.training.core.services import ServicePlacement
 from geartrain.training.core.strategy import Roles
@@ -57,8 +57,11 @@ class CodecOptions(OptionGroup):
         min_ratio: "low_rank" compresses a matrix only if it has more than this many times the elements of its factors;
             none: 2.
         error_feedback: add the compression error to the next round's values; none: only for "int2", "top_k",
-            "low_rank" and "scaled_sign", which learn badly without it.
+            "low_rank", "scaled_sign" and a mean of "int4" gradients, which learn badly without it.
     """
+
+    sends_gradients: ClassVar[bool] = True
+    """Whether the values are gradients. Otherwise they are changes in weights."""
 
     codec: CodecOption | object = "none"
     density: Proportion | None = None
@@ -82,8 +85,12 @@ class CodecOptions(OptionGroup):
         settings = {key: getattr(self, key) for key in CODEC_SETTINGS if getattr(self, key) is not None}
         # A preset's own defaults do not stand in the way of another codec.
         codec = configured_codec(self.codec, settings, required=changed_options(self))
+        error_feedback = self.error_feedback
+        # Four bits round a block's small gradients to zero in every step, so those parameters would hardly learn.
+        if error_feedback is None and self.codec == "int4" and self.sends_gradients and aggregator == "mean":
+            error_feedback = True
         return select_parts(
-            codec, error_feedback=self.error_feedback, exchange=exchange, aggregator=aggregator, strategy=self
+            codec, error_feedback=error_feedback, exchange=exchange, aggregator=aggregator, strategy=self
         )
 
 

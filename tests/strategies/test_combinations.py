@@ -110,7 +110,10 @@ class Combination:
     def options(self):
         """All options, with the defaults that the docstrings state."""
         options = SimpleNamespace(**DEFAULTS | (GRADIENT_PRESETS | LOCAL_PRESETS)[self.name] | self.given)
-        options.error_feedback = self.given.get("error_feedback", options.codec in ("top_k", "low_rank", "scaled_sign"))
+        needs_feedback = options.codec in ("top_k", "low_rank", "scaled_sign")
+        if options.codec == "int4":
+            needs_feedback = self.name in GRADIENT_PRESETS and options.aggregator == "mean"
+        options.error_feedback = self.given.get("error_feedback", needs_feedback)
         if options.momentum_correction is None:
             options.momentum_correction = options.error_feedback and not options.delay
         if options.delay is None:

@@ -127,6 +127,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     """
 
     name = "local_sgd"
+    sends_gradients = False
     summary = (
         "workers train alone and combine their changes every few steps; takes any codec, delay and outer optimizer"
     )
