@@ -40,7 +40,7 @@ SOAK_OPTIONS = --part '$(PART)' --passed-file $(SOAK_FILE)
 help:
 	@echo "make demo         train a model, use it, and compare four methods, in 30 to 90 seconds"
 	@echo "make test         lint, then run the quick tests of every package"
-	@echo "make test-part    run every test of PART=diloco or PART=training/checkpoint, also slow ones"
+	@echo "make test-part    run every test of PART=diloco or PART=checkpoint, also slow ones"
 	@echo "make test-all     what CI runs: also longer tests, datasets, browser and the newest PyTorch"
 	@echo "make soak         run or resume the slow tests (hours), or only those of PART=..."
 	@echo "make lint         check formatting, style, import layers and types"
@@ -126,7 +126,7 @@ test-extended: .venv/.all
 TORCH_INTERNALS = tests/{common/torch_compat,fake_cuda} \
   tests/simulator/{capture,models/tracing,simulated/test_{op_cost_cache,process_group}.py} \
   tests/strategies/model_parallel/{execution,layer_sharding} \
-  tests/training/{analysis,checkpoint,task,user_loop}
+  tests/core/{model/analysis,task} tests/{attach,checkpoint}
 # The specialized strategies are left out: they need extras, of which `graphs` does not work on PyTorch 2.16.
 ONE_RUN_PER_STRATEGY = tests/conformance/test_conformance.py::test_every_strategy_trains
 

@@ -29,7 +29,7 @@ def _public_names_by_module() -> dict[str, list[str]]:
 
 
 class _Package(types.ModuleType):
-    """Keeps `geartrain.train` and `geartrain.attach` functions when the modules of those names are imported."""
+    """Keeps `attach` and `compare` functions when the packages of those names are imported."""
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in __all__ and isinstance(value, types.ModuleType):

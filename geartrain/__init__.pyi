@@ -1,8 +1,12 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
-from .attach import attach as attach
+from .attach.attach import attach as attach
+from .attach.job import AttachedJob as AttachedJob
+from .auto.strategy import Auto as Auto
 from .cli.doctor.doctor import doctor as doctor
 from .cli.doctor.report import DoctorReport as DoctorReport
+from .cli.doctor.self_test import SelfTestReport as SelfTestReport
+from .cli.doctor.self_test import self_test as self_test
 from .comm.codecs.base import Codec as Codec
 from .comm.codecs.base import Payload as Payload
 from .comm.exchange.aggregators import Aggregator as Aggregator
@@ -24,6 +28,24 @@ from .common.errors import TaskError as TaskError
 from .common.errors import UnitError as UnitError
 from .common.errors import UnknownNameError as UnknownNameError
 from .common.errors import UntraceableTaskError as UntraceableTaskError
+from .compare.compare import compare as compare
+from .compare.comparison import Comparison as Comparison
+from .compare.conformance.check import check_strategies as check_strategies
+from .compare.conformance.claims import Claims as Claims
+from .compare.conformance.claims import Equivalence as Equivalence
+from .compare.conformance.report import StrategyCheckReport as StrategyCheckReport
+from .compare.search.result import SearchResult as SearchResult
+from .compare.search.search import search as search
+from .compare.search_space import SearchSpace as SearchSpace
+from .core.optim.muon import MuonWithAdamW as MuonWithAdamW
+from .core.results.run_result import RunResult as RunResult
+from .core.strategy import Strategy as Strategy
+from .core.task.definition import Task as Task
+from .elastic.invite import Invite as Invite
+from .elastic.observer import status as status
+from .elastic.server import JobServer as JobServer
+from .elastic.server import serve as serve
+from .elastic.status import JobStatus as JobStatus
 from .papers.abs_sgd.method import ABSSGD as ABSSGD
 from .papers.ad_psgd_spectral.method import ADPSGD as ADPSGD
 from .papers.adascale.method import AdaScale as AdaScale
@@ -90,11 +112,6 @@ from .reports.export import export as export
 from .reports.figure import Figure as Figure
 from .reports.page import write_report as write_report
 from .reports.verdict import Verdict as Verdict
-from .runtime.elastic.invite import Invite as Invite
-from .runtime.elastic.observer import status as status
-from .runtime.elastic.server import JobServer as JobServer
-from .runtime.elastic.server import serve as serve
-from .runtime.elastic.status import JobStatus as JobStatus
 from .runtime.init import init as init
 from .simulator.calibration.calibrate import calibrate as calibrate
 from .simulator.calibration.profile import profile_device as profile_device
@@ -135,28 +152,11 @@ from .strategies.servers.async_local import AsyncLocalStrategy as AsyncLocalStra
 from .strategies.servers.async_local import ServerRule as ServerRule
 from .strategies.servers.async_sgd import AsyncSGD as AsyncSGD
 from .strategies.servers.parameter_server import ParameterServer as ParameterServer
-from .train import train as train
-from .training.callbacks import Action as Action
-from .training.callbacks import Callback as Callback
-from .training.callbacks import EarlyStopping as EarlyStopping
-from .training.callbacks import SavedCheckpoint as SavedCheckpoint
-from .training.callbacks import StepMetrics as StepMetrics
-from .training.core.strategy import Strategy as Strategy
-from .training.muon import MuonWithAdamW as MuonWithAdamW
-from .training.results.run_result import RunResult as RunResult
-from .training.task.definition import Task as Task
-from .training.user_loop.job import AttachedJob as AttachedJob
-from .tuning.auto.strategy import Auto as Auto
-from .tuning.compare.compare import compare as compare
-from .tuning.compare.comparison import Comparison as Comparison
-from .tuning.conformance.check import check_strategies as check_strategies
-from .tuning.conformance.claims import Claims as Claims
-from .tuning.conformance.claims import Equivalence as Equivalence
-from .tuning.conformance.report import StrategyCheckReport as StrategyCheckReport
-from .tuning.search.result import SearchResult as SearchResult
-from .tuning.search.search import search as search
-from .tuning.search_space import SearchSpace as SearchSpace
-from .tuning.self_test import SelfTestReport as SelfTestReport
-from .tuning.self_test import self_test as self_test
+from .trainer.callbacks import Action as Action
+from .trainer.callbacks import Callback as Callback
+from .trainer.callbacks import EarlyStopping as EarlyStopping
+from .trainer.callbacks import SavedCheckpoint as SavedCheckpoint
+from .trainer.callbacks import StepMetrics as StepMetrics
+from .trainer.train import train as train
 
 __version__: str

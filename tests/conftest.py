@@ -16,6 +16,7 @@ from hypothesis.internal.conjecture import providers
 
 from geartrain.common.usercode.loader import import_folders
 from geartrain.common.usercode.stack_frames import is_user_file
+from geartrain.compare.conformance.preflight import PreflightCheck
 from tests.preloading import preload_used_libraries
 
 torch.set_num_threads(1)
@@ -80,7 +81,7 @@ def no_preflight_check(request: pytest.FixtureRequest) -> Iterator[None]:
     """Leave out the preflight check of `gt.train`, which takes longer than most tests. Other processes keep it."""
     with pytest.MonkeyPatch.context() as patches:
         if not request.node.get_closest_marker("preflight"):
-            patches.setattr("geartrain.tuning.conformance.preflight.PreflightCheck.findings", lambda self: [])
+            patches.setattr(PreflightCheck, "findings", lambda self: [])
         yield
 
 

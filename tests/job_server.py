@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.runtime.elastic.server import JobServer, find_nats_server, serve
+from geartrain.elastic.server import JobServer, find_nats_server, serve
 
 
 def require_nats_server() -> str:

@@ -22,6 +22,7 @@ from unittest.mock import patch
 
 from pydantic import BaseModel
 
+from geartrain.core.strategy import Strategy
 from geartrain.papers.catalog import load_experiment, run_experiment
 from geartrain.papers.readme import paper_folder
 from geartrain.papers.result import Reproduction
@@ -43,7 +44,6 @@ from geartrain.simulator.models.shipped_traces import TRACES_FOLDER, TRACES_SUFF
 from geartrain.simulator.runs.arguments import resolve_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies import parse
-from geartrain.training.core.strategy import Strategy
 from tests.conformance.cases import SPECIALIZED_TASKS
 
 MAX_TEXT_LENGTH = 70

@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 from rich.console import Console
 
 from geartrain.common.output_files import write_files_atomically
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.papers.catalog import (
     find_paper,
     record_path,
@@ -28,7 +29,6 @@ from geartrain.papers.shared.lab import Lab
 from geartrain.papers.shared.saved_runs import saved_runs_folder
 from geartrain.simulator.progress_display import LineProgress
 from geartrain.simulator.simulated.compute_pool import default_num_cores
-from geartrain.training.trace.run_files import pretty_json
 from tests import paper_docs, strategy_docs
 from tests.docs.pages import PAGES
 from tests.paper_fingerprints import run_short_form

@@ -17,9 +17,9 @@ _SLOW_IMPORTS = (
     "peft",
     "datasets",
     "sentence_transformers",
-    "geartrain.attach",
-    "geartrain.train",
-    "geartrain.runtime.elastic.node",
+    "geartrain.attach.attach",
+    "geartrain.trainer.train",
+    "geartrain.elastic.node",
     "geartrain.integrations.transformers",
     "geartrain.integrations.lightning",
 )

@@ -1,6 +1,6 @@
 """Builds results of runs for tests that need no training."""
 
-from geartrain.training.results.run_result import RunResult, RunSetup
+from geartrain.core.results.run_result import RunResult, RunSetup
 
 _GROUPS = ("setup", "quality", "timing", "traffic", "memory", "nodes")
 

@@ -12,7 +12,7 @@ from tests.tiers import TIERS, tier_of
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", help="run only the tests of a folder, like training/checkpoint, or of a strategy")
+    parser.addoption("--part", help="run only the tests of a folder, like checkpoint, or of a strategy")
     parser.addoption("--passed-file", type=Path, help="note passed tests in this file, and skip those that it has")
 
 
@@ -104,7 +104,7 @@ def _select_part(part: str, tests: Path) -> FolderTests | StrategyTests:
     if part in STRATEGY_REGISTRY:
         return StrategyTests(part)
     raise pytest.UsageError(
-        f"the part {part!r} is neither a folder of tests/, like training/checkpoint, nor a strategy, like diloco. "
+        f"the part {part!r} is neither a folder of tests/, like checkpoint, nor a strategy, like diloco. "
         "`geartrain list strategies` shows the strategies."
     )
 

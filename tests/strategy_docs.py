@@ -9,11 +9,11 @@ page is written by hand. To update the pages, run
 from collections.abc import Mapping
 
 from geartrain.cli.strategy_description import describe_strategy
+from geartrain.core.options.fields import option_types
+from geartrain.core.strategy import EFFECT_DESCRIPTIONS
 from geartrain.papers.catalog import recorded_verdicts
 from geartrain.papers.result import Reproduction
 from geartrain.strategies import STRATEGY_REGISTRY
-from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
-from geartrain.training.core.strategy_options import option_types
 from tests.docs.markdown import docstring_to_markdown, replace_block
 from tests.paper_docs import result_summary
 

@@ -9,10 +9,10 @@ import pytest
 from geartrain.comm.codecs.base import Codec
 from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.base import Exchange
-from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Service, Worker
-from geartrain.training.task.definition import Task
+from geartrain.core.context import Context
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.worker import Service, Worker
 
 PAGE = Path(__file__).parents[1] / "docs" / "decisions.md"
 CONTRACTS = {kind.__name__: kind for kind in (Strategy, Worker, Service, Context, Task, Codec, Exchange, Aggregator)}

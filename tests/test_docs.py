@@ -21,12 +21,12 @@ import geartrain
 from geartrain.cli.app import app
 from geartrain.cli.catalog import describe_registered, split_into_files
 from geartrain.common import errors
+from geartrain.core import strategy_api
 from geartrain.reports.glossary import TERMS
 from geartrain.simulator.cluster import list_presets, load_cluster
 from geartrain.simulator.models.presets import PRESETS
 from geartrain.strategies import STRATEGY_REGISTRY, parse_list
 from geartrain.tasks.registry import TASKS
-from geartrain.training import strategy_api
 from tests import paper_docs, strategy_docs
 from tests.docs import listings, package_picture, word_count
 from tests.docs.pages import BLOCK, DOCS, PAGES, ROOT, path_of

@@ -17,7 +17,7 @@ MODULES = sorted(
     for path in PACKAGE.rglob("*.py")
     if RUNNABLE_EXAMPLE.search(path.read_text(encoding="utf-8"))
 )
-SLOW_MODULES = ("geartrain.tuning.conformance.check", "geartrain.planning.plan", "geartrain.planning.predict.predict")
+SLOW_MODULES = ("geartrain.compare.conformance.check", "geartrain.planning.plan", "geartrain.planning.predict.predict")
 MARKS = dict.fromkeys(SLOW_MODULES, pytest.mark.extended)
 
 
@@ -31,7 +31,7 @@ def test_strategies_and_public_functions_have_examples():
     strategies = {entry.kind.__module__ for entry in STRATEGY_REGISTRY.values()}
     api = {
         *SLOW_MODULES,
-        "geartrain.tuning.compare.compare",
+        "geartrain.compare.compare",
         "geartrain.simulator.runs.run",
         "geartrain.planning.sweep.sweep",
     }

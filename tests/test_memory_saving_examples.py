@@ -16,8 +16,8 @@ from torch.testing import assert_close
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import tensors_in
+from geartrain.core.model.analysis.allocations import AllocationTracker
 from geartrain.simulator.workload.low_precision import with_8bit_adam_state
-from geartrain.training.analysis.allocations import AllocationTracker
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
 from tests.tracing import trace_workload

@@ -18,7 +18,7 @@ from tests import library_program
 
 PACKAGE = Path(geartrain.__file__).parent
 PARTS = ("papers", "planning")
-UPPER_HALF = (*PARTS, "cli", "tuning", "reports", "simulator")
+UPPER_HALF = (*PARTS, "cli", "compare", "auto", "reports", "simulator")
 TEXT_SUFFIXES = (".py", ".toml", ".json", ".jinja", ".js", ".css")
 
 
@@ -78,7 +78,7 @@ def test_no_file_names_a_folder_above_it(forbidden):
             top = "cli"
         if top not in forbidden and path.suffix in TEXT_SUFFIXES:
             found[path] = references_to(forbidden, path)
-    assert PACKAGE / "train.py" in found
+    assert PACKAGE / "trainer/train.py" in found
     assert {path: names for path, names in found.items() if names} == {}
 
 
@@ -132,7 +132,7 @@ for path in sorted(Path("geartrain").rglob("*.py")):
 @pytest.mark.multi
 @pytest.mark.timeout(600)
 def test_every_module_of_the_core_imports(run_core):
-    assert "geartrain.train" in run_core("-c", IMPORT_ALL).split()
+    assert "geartrain.trainer.train" in run_core("-c", IMPORT_ALL).split()
 
 
 @pytest.mark.extended
@@ -184,7 +184,7 @@ def test_functions_work_without_the_parts(run_core):
 @pytest.mark.multi
 @pytest.mark.timeout(600)
 def test_every_module_of_the_library_imports(run_library):
-    assert {"geartrain.train", "geartrain.attach"} <= set(run_library("-c", IMPORT_ALL).split())
+    assert {"geartrain.trainer.train", "geartrain.attach.attach"} <= set(run_library("-c", IMPORT_ALL).split())
 
 
 def assert_trained_and_resumed(folder):

@@ -172,4 +172,4 @@ def test_command_that_needs_torch_says_how_to_install_it(runs, command):
 def test_plan_imports_nothing_for_pages_files_and_logs(runs):
     _, actual = runs[FIRST_PLAN]
     assert actual["code"] == 0
-    assert not {"jinja2", "yaml", "tomlkit", "geartrain.training.trace.rank_log"} & set(actual["modules"])
+    assert not {"jinja2", "yaml", "tomlkit", "geartrain.core.trace.rank_log"} & set(actual["modules"])

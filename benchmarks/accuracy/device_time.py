@@ -30,6 +30,8 @@ import torch
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from benchmarks.common.timing import format_ms
+from geartrain.core.context import Context
+from geartrain.core.task.definition import Task
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.calibration.cpu_load import IdleNodeWaiter
 from geartrain.simulator.calibration.kernel_benchmark import measure_device_profile
@@ -45,9 +47,7 @@ from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
-from geartrain.training.core.context import Context
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 WINDOW_SECONDS = 0.15
 MALLOC_ENV = {

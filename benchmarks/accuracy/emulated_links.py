@@ -16,10 +16,10 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import emulated_star
 from benchmarks.common.timing import format_ms, slowest_worker_seconds, time_after_barriers
 from geartrain.comm.collectives.ring import ring_all_reduce
+from geartrain.core.context import Context
 from geartrain.simulator.cluster import LinkSpec
 from geartrain.simulator.emulated.engine import EmulatedEngine
 from geartrain.simulator.network.collectives import plan_collective
-from geartrain.training.core.context import Context
 
 REPEATS = 5
 

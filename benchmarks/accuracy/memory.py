@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from geartrain.common.units import format_size
+from geartrain.core.context import Context
+from geartrain.core.task.definition import Task
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.cluster.placement import Placement
@@ -22,9 +24,7 @@ from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
-from geartrain.training.core.context import Context
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.peak_memory import measure_peak_bytes
 
 CLUSTER = load_cluster("local")

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from geartrain.runtime.elastic.credentials import SERVER_NAME, create_credentials
-from geartrain.runtime.elastic.invite import Invite
-from geartrain.runtime.elastic.server import find_nats_server
+from geartrain.elastic.credentials import SERVER_NAME, create_credentials
+from geartrain.elastic.invite import Invite
+from geartrain.elastic.server import find_nats_server
 
 
 class NatsCluster:

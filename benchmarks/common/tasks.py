@@ -11,17 +11,17 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import fork_rng
+from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.simulator.cluster.files import parse_cluster
 from geartrain.tasks.character_lm import CharacterLMTask
 from geartrain.tasks.digits import Digits
 from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
 from geartrain.tasks.models.resnet import resnet18
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import fork_rng
-from geartrain.training.task.sharded_batches import ShardedBatches
 
 CORE = {
     "name": "core",

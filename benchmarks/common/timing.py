@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
-from geartrain.training.trace.rank_log import RunRecord
+from geartrain.core.trace.rank_log import RunRecord
 
 
 class Seconds(NamedTuple):

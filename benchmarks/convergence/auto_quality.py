@@ -23,9 +23,9 @@ import geartrain as gt
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.convergence.auto_jobs import DESIGN_JOBS, JOBS, WORKERS
 from geartrain.common.errors import NonFiniteLossError
+from geartrain.compare.tuner import TuningScore, tune_learning_rate
 from geartrain.simulator.simulated.compute_pool import default_num_cores
 from geartrain.strategies.registry import parse
-from geartrain.tuning.tuner import TuningScore, tune_learning_rate
 
 SAVED_RUNS = ROOT / "build/auto"
 LOSS_TOLERANCE = 1.02

@@ -18,11 +18,11 @@ from typing import Any
 import geartrain as gt
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.convergence.choice_jobs import MODELS, Model, clusters
-from geartrain.run.options import RunOptions
+from geartrain.compare.compare import build_grid
+from geartrain.compare.runner import run_grid
 from geartrain.simulator.progress_display import ProgressUpdate
 from geartrain.simulator.progress_reporter import NullProgress
-from geartrain.tuning.compare.compare import build_grid
-from geartrain.tuning.compare.runner import run_grid
+from geartrain.trainer.run.options import RunOptions
 
 SAVED = ROOT / "build/choice"
 NEW_SEEDS = (4, 5, 6)

@@ -26,10 +26,10 @@ import geartrain as gt
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.common.seeds import TEST_SEEDS, format_mean
 from geartrain.common.output_files import write_files_atomically
+from geartrain.compare.tuner import TuningScore, tune_learning_rate
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache
 from geartrain.papers.gear_training.package_recommendation import _load_dependencies
 from geartrain.papers.gear_training.pretrained_encoder import encode_all_items
-from geartrain.tuning.tuner import TuningScore, tune_learning_rate
 
 SAVED_RUNS = ROOT / "build/encoder-rules-runs.json"
 MODEL = "google/bert_uncased_L-2_H-128_A-2"

@@ -25,9 +25,9 @@ from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.common.seeds import TEST_SEEDS, format_mean
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.common.output_files import write_files_atomically
+from geartrain.compare.tuner import TuningScore, tune
 from geartrain.papers.gear_training.package_recommendation import PackagesRecommend
 from geartrain.papers.gear_training.pretrained_encoder import encode_all_items
-from geartrain.tuning.tuner import TuningScore, tune
 
 SAVED_RUNS = ROOT / "build/item-encoder-runs.json"
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"

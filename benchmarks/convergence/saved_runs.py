@@ -12,9 +12,9 @@ from dataclasses import asdict, dataclass
 import geartrain as gt
 from benchmarks.common.results import ROOT
 from benchmarks.common.tasks import cpu_cluster
-from geartrain.run.options import RunOptions
+from geartrain.compare.single_run import execute_run
 from geartrain.tasks.registry import get_task
-from geartrain.tuning.compare.single_run import execute_run
+from geartrain.trainer.run.options import RunOptions
 
 SAVED_RUNS = ROOT / "build/convergence-runs.jsonl"
 

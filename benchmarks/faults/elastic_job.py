@@ -46,7 +46,7 @@ _NODE_MODULES = (
     "geartrain.simulator.runs.backend",
     "geartrain.simulator.runs.utilization",
     "geartrain.strategies.local.local_sgd",
-    "geartrain.tuning.auto.run_choice",
+    "geartrain.auto.run_choice",
     "torch.distributed.fsdp",
 )
 
@@ -180,7 +180,7 @@ class ElasticJob:
         self.wan.enter(name)
         append_output_to(self.folder / f"{name}.log")
         logging.basicConfig(format="%(asctime)s %(message)s", force=True)
-        logging.getLogger("geartrain.runtime.elastic").setLevel(logging.INFO)
+        logging.getLogger("geartrain.elastic").setLevel(logging.INFO)
         os.environ.update(GEARTRAIN_JOIN=str(self._invite), GLOO_SOCKET_IFNAME="lo")
         os.environ["RES_OPTIONS"] = "attempts:0"  # PyTorch looks up names, and this network has no name server
         if num_workers > 1:

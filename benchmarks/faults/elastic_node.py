@@ -16,11 +16,11 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.faults import elastic_reference as reference
 from geartrain.common.job_record import JobRecord
-from geartrain.runtime.elastic.node import JobNode
-from geartrain.training.core.elastic import ElasticLoop
-from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.elastic_task import ElasticTaskLoop
-from geartrain.training.elastic_work import ElasticWorkSource
+from geartrain.core.elastic import ElasticLoop
+from geartrain.core.model.local_shards import local_tensor
+from geartrain.elastic.node import JobNode
+from geartrain.trainer.loop.elastic_task import ElasticTaskLoop
+from geartrain.trainer.loop.elastic_work import ElasticWorkSource
 
 
 class NodeTracer:

@@ -37,8 +37,8 @@ RENDEZVOUS_PORT = 29400
 _COMMAND_MODULES = (
     "geartrain.cli.app",
     "geartrain.runtime.real.launched",
-    "geartrain.train",
-    "geartrain.training.checkpoint.dcp",
+    "geartrain.trainer.train",
+    "geartrain.checkpoint.dcp",
     "geartrain.strategies.model_parallel.execution.worker",
     "torch.distributed.pipelining",
 )

@@ -8,8 +8,8 @@ from torch import Tensor
 
 from benchmarks.common.results import Outputs
 from benchmarks.speed.strategies import PERIOD, WideMLP, compare_with_references
-from geartrain.training.strategy_api import Worker
-from geartrain.training.task.batch import Batch
+from geartrain.core.strategy_api import Worker
+from geartrain.core.task.batch import Batch
 
 
 class AveragingWork:

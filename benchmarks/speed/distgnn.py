@@ -9,11 +9,11 @@ from torch.nn import functional as F
 import geartrain as gt
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms, median_time
+from geartrain.core.task.pickling import CloudpickleMixin
 from geartrain.papers.distgnn.partition import partition_graph
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.tasks.registry import get_task
-from geartrain.training.task.pickling import CloudpickleMixin
 
 
 @dataclass

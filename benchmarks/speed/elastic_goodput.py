@@ -20,9 +20,9 @@ from pathlib import Path
 
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
-from geartrain.runtime.elastic.client import Client
-from geartrain.runtime.elastic.invite import Invite
-from geartrain.runtime.elastic.server import serve
+from geartrain.elastic.client import Client
+from geartrain.elastic.invite import Invite
+from geartrain.elastic.server import serve
 
 NODES = ("a", "b")
 TIMEOUT_SECONDS = 600

@@ -78,7 +78,7 @@ def _measure(num_nodes: int, steps: int) -> tuple[float, float]:
 
 
 def step_times(quick: bool) -> Outputs:
-    importlib.import_module("geartrain.runtime.elastic.node")  # once, instead of in each node
+    importlib.import_module("geartrain.elastic.node")  # once, instead of in each node
     preload_modules()
     yield Header("nodes", "step, ms", "in round trips", "target", "CPU time per node and step, ms")
     for num_nodes in NODE_COUNTS[:1] if quick else NODE_COUNTS:

@@ -9,10 +9,10 @@ from torch import nn
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import median_time
+from geartrain.core.strategy_api import Context, Worker
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.strategies import parse
 from geartrain.tasks.models.googlenet import Inception
-from geartrain.training.strategy_api import Context, Worker
 
 CONFIGURATIONS = {
     "eager, one thread": ("single", 1),

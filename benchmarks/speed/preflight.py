@@ -15,8 +15,8 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
+from geartrain.compare.conformance import preflight
 from geartrain.simulator.simulated.host_gpus import can_use_torch_after_fork
-from geartrain.tuning.conformance import preflight
 
 
 def _cpu_seconds() -> float:

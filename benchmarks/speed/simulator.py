@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
+from geartrain.core.context import Context
 from geartrain.planning.predict.predict import PredictOptions
 from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.planning.sweep.axis import parse_sweep_axis
@@ -25,8 +26,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.core.context import Context
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 BATCH = 32
 STRATEGIES = ("ddp", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")

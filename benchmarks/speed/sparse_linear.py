@@ -14,6 +14,7 @@ from sklearn.linear_model import SGDClassifier
 import geartrain as gt
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms, time_call
+from geartrain.core.task.pickling import CloudpickleMixin
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import load_cluster
@@ -22,8 +23,7 @@ from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.task.pickling import CloudpickleMixin
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 EPOCHS = 5
 

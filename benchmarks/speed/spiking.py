@@ -7,9 +7,9 @@ import psutil
 import geartrain as gt
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms
+from geartrain.core.task.pickling import CloudpickleMixin
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.tasks.registry import get_task
-from geartrain.training.task.pickling import CloudpickleMixin
 
 WIDE_TASK = "spiking:hidden_size=2048,lr=0.0003"
 

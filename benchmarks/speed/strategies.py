@@ -22,13 +22,13 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import format_ms
 from geartrain.common.torch_compat import add_group_to_world
+from geartrain.core.optim.optimizer_step import optimizer_state_by_name
+from geartrain.core.strategy_api import Context, Worker
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import fork_rng
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.strategies import parse
-from geartrain.training.core.optimizer_step import optimizer_state_by_name
-from geartrain.training.strategy_api import Context, Worker
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import fork_rng
 
 WIDTH = 512
 LOCAL_BATCH = 32

@@ -15,12 +15,12 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import emulated_star
 from benchmarks.common.timing import format_ms, slowest_worker_seconds, time_after_barriers
 from geartrain.comm.collectives.ring import ring_all_reduce
+from geartrain.core.context import Context
 from geartrain.papers.switchml.method import SwitchML
 from geartrain.papers.switchml.protocol.transport import LossyDatagramSocket, SwitchAllReduce, run_switch
 from geartrain.simulator.cluster import LinkSpec, Placement, ServicePlacement
 from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.emulated.engine import EmulatedEngine
-from geartrain.training.core.context import Context
 
 SWITCH = (ServicePlacement("switch", "switch"),)
 IMPLEMENTATIONS = ("switch", "our ring", "gloo")

@@ -11,16 +11,21 @@ from geartrain.cli.world_sizes import parse_batch_sizes, parse_worker_counts
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
-from geartrain.run.arguments import check_positive_number, check_target, resolve_worker_count, validate_batch_size
-from geartrain.run.config import OPTION_SPECS
+from geartrain.core.options.fields import validate_option
+from geartrain.core.strategy_parser import parse_options, split_name_and_options, split_strategy_list
 from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.simulator.cluster import load_cluster, resolve_gpu_name
 from geartrain.simulator.models.shipped_traces import preset_metadata
 from geartrain.simulator.models.workloads import check_workload_name
 from geartrain.simulator.runs.arguments import split_gpu_count
 from geartrain.strategies.registry import STRATEGY_ALIASES, check_strategy_name
-from geartrain.training.core.strategy_options import validate_option
-from geartrain.training.core.strategy_parser import parse_options, split_name_and_options, split_strategy_list
+from geartrain.trainer.run.arguments import (
+    check_positive_number,
+    check_target,
+    resolve_worker_count,
+    validate_batch_size,
+)
+from geartrain.trainer.run.config import OPTION_SPECS
 
 _PLAIN_NAME = re.compile(r"[\w-]+")
 """Anything else may be a file, which only the command reads."""

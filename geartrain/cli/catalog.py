@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 from geartrain.common.parts import entry_points_by_folder
 
 if TYPE_CHECKING:
-    from geartrain.training.core.strategy_options import OptionType
+    from geartrain.core.options.fields import OptionType
 
 CATALOG_FILE = Path(__file__).with_name("catalog.json")
 
@@ -103,9 +103,9 @@ def find_strategy_description(text: str) -> dict[str, Any]:
 def describe_registered() -> Catalog:
     """Describe all registered strategies and tasks from their classes. This imports PyTorch."""
     from geartrain.cli.strategy_description import describe_strategy
+    from geartrain.core.strategy import EFFECT_DESCRIPTIONS
     from geartrain.strategies.registry import STRATEGY_ALIASES, STRATEGY_REGISTRY
     from geartrain.tasks.registry import TASKS
-    from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
 
     return Catalog(
         strategies={name: describe_strategy(entry.kind()) for name, entry in sorted(STRATEGY_REGISTRY.items())},
@@ -120,7 +120,7 @@ def describe_registered() -> Catalog:
 
 def saved_option_types(strategy: str) -> dict[str, OptionType] | None:
     """Return the option types of a built-in strategy without importing it, or None for any other name."""
-    from geartrain.training.core.strategy_options import OptionType, Range, UserClass
+    from geartrain.core.options.fields import OptionType, Range, UserClass
 
     saved = _saved_catalog()["option_types"].get(strategy)
     if saved is None:
@@ -137,7 +137,7 @@ def saved_option_types(strategy: str) -> dict[str, OptionType] | None:
 
 
 def _describe_option_types(strategy_class: type) -> dict[str, dict[str, Any]]:
-    from geartrain.training.core.strategy_options import option_types
+    from geartrain.core.options.fields import option_types
 
     described = {}
     for key, option in option_types(strategy_class).items():

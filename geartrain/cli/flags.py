@@ -10,11 +10,11 @@ import typer
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.run.config import OPTION_SPECS
+from geartrain.trainer.run.config import OPTION_SPECS
 
 
 def training_flag(name: str, *spellings: str) -> Any:
-    """Return the Typer option for a training option, with the help that `run/config.py` declares."""
+    """Return the Typer option for a training option, with the help that `trainer/run/config.py` declares."""
     spec = OPTION_SPECS[name]
     text = re.sub(r"`(\w+)`", lambda match: "--" + match[1].replace("_", "-"), spec.help)
     text = re.sub(r"Default: (.*)\.$", r"(default: \1)", text)

@@ -121,7 +121,7 @@ def try_write(write: Callable[[], object]) -> bool:
 
 def print_json(value: Any) -> None:
     """Print `value` as JSON on stdout."""
-    from geartrain.training.trace.run_files import to_jsonable  # imports NumPy, which text output does not need
+    from geartrain.core.trace.run_files import to_jsonable  # imports NumPy, which text output does not need
 
     try:
         json.dump(to_jsonable(value), sys.stdout, indent=2, allow_nan=False)

@@ -14,7 +14,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 
 if TYPE_CHECKING:
-    from geartrain.tuning.search.result import SearchResult
+    from geartrain.compare.search.result import SearchResult
 
 DEFAULT_FOLDER = Path("runs/search")
 """A search takes long enough to be worth resuming, and its answer is a file."""
@@ -30,10 +30,10 @@ def search_from_flags(
     timeout: str | None,
 ) -> SearchResult:
     """Search with the flags that the user has given, by the names of the arguments of `geartrain.compare`."""
+    from geartrain.compare.search.folder import is_search_folder, restore_search_arguments
+    from geartrain.compare.search.search import search
     from geartrain.reports.figure import check_figure_path
     from geartrain.runtime.launch.launch import current_launch
-    from geartrain.tuning.search.folder import is_search_folder, restore_search_arguments
-    from geartrain.tuning.search.search import search
 
     arguments = dict(given)
     if arguments.pop("engine", "simulated") != "simulated" or current_launch().size > 1:
@@ -66,7 +66,7 @@ def show_search(result: SearchResult, plot: Path | None, as_json: bool, details:
     """Print the result, draw the race, and return the exit code."""
     import geartrain as gt
     from geartrain.common.result import print_display_items
-    from geartrain.tuning.search.folder import CONFIRMATION_DIR, FIGURE_FILE
+    from geartrain.compare.search.folder import CONFIRMATION_DIR, FIGURE_FILE
 
     if as_json:
         print_json(result.as_json())

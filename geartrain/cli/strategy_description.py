@@ -11,10 +11,10 @@ from typing import Any
 
 from geartrain.cli.output import print_json, print_text
 from geartrain.common.terminal_text import TERMINAL_WIDTH, wrap_text
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.options.formatting import format_options
+from geartrain.core.strategy import Strategy
 from geartrain.strategies import STRATEGY_REGISTRY
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import format_options
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 LOST_WORKER_DESCRIPTIONS = {
     "survives": "the run ends and can be resumed; in a simulation, the others continue",

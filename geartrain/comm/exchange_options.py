@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, get_args
 
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Roles
-from geartrain.training.core.strategy_options import Count, OptionGroup, Proportion, Range, UserClass, changed_options
+from geartrain.core.options.fields import Count, OptionGroup, Proportion, Range, UserClass, changed_options
+from geartrain.core.services import ServicePlacement
+from geartrain.core.strategy import Roles
 
 if TYPE_CHECKING:
     from geartrain.comm.exchange.parts import ExchangeParts

@@ -1,6 +1,6 @@
 """The recipe fingerprint: named values that must be equal wherever one model is trained. It needs no PyTorch.
 
-`training/recipe` observes the values. Launched processes, local workers and the nodes of an elastic job compare them.
+`core/recipe` observes the values. Launched processes, local workers and the nodes of an elastic job compare them.
 """
 
 from __future__ import annotations

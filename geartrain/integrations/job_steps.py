@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from geartrain.attach.batch_source import BatchSource
+from geartrain.attach.job import AttachedJob
+from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
+from geartrain.attach.work_split import split_between_batches, split_each_batch, split_with_limit
 from geartrain.common.errors import StrategyError
 from geartrain.runtime.init import init
-from geartrain.training.user_loop.batch_source import BatchSource
-from geartrain.training.user_loop.job import AttachedJob
-from geartrain.training.user_loop.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
-from geartrain.training.user_loop.work_split import split_between_batches, split_each_batch, split_with_limit
 
 
 class JobSteps:

@@ -14,15 +14,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.attach import attach
+from geartrain.attach.attach import attach
+from geartrain.attach.elastic_driver import ElasticStepDriver
+from geartrain.attach.job import PROGRESS_KEY, AttachedJob
+from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import StrategyError
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.strategy import Strategy
 from geartrain.integrations.strategy_state import StrategyStateStore
-from geartrain.run import arguments
-from geartrain.training.checkpoint.serialization import report_invalid_state
-from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.user_loop.elastic_driver import ElasticStepDriver
-from geartrain.training.user_loop.job import PROGRESS_KEY, AttachedJob
+from geartrain.trainer.run import arguments
 
 STATE_FOLDER_SUFFIX = ".geartrain"
 """Suffix of the folder, next to or inside a library's checkpoint, that holds the strategy's state."""

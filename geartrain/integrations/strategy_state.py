@@ -14,18 +14,18 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from geartrain.attach.job import PROGRESS_KEY
+from geartrain.checkpoint.files import Checksums, file_checksum, folder_checksums
+from geartrain.checkpoint.resharding import LazyWorkerStates
+from geartrain.checkpoint.serialization import read_state, report_invalid_state, write_state
 from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.common.input_files import validate_data
 from geartrain.common.output_files import check_no_symlinks, wrap_write_errors, write_files_atomically
 from geartrain.common.written_files import record_folder, remove_written_files
-from geartrain.training.checkpoint.files import Checksums, file_checksum, folder_checksums
-from geartrain.training.checkpoint.resharding import LazyWorkerStates
-from geartrain.training.checkpoint.serialization import read_state, report_invalid_state, write_state
-from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
-from geartrain.training.user_loop.job import PROGRESS_KEY
+from geartrain.core.context import Context
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.strategy import Strategy
+from geartrain.core.trace.run_files import checksummed_json, read_checksummed_json
 
 logger = logging.getLogger(__name__)
 

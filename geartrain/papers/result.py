@@ -12,6 +12,7 @@ from pydantic import TypeAdapter
 
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.table_format import build_table
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.papers.readme import Fidelity, read_readme
 from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN, ClaimCheck, Effect
 from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, PaperSetting, ResultTable
@@ -19,7 +20,6 @@ from geartrain.reports.charts import GRAY_PALETTE_INDEX, LineSeries, bar_chart, 
 from geartrain.reports.figure import Figure
 from geartrain.reports.renderer import FigureError
 from geartrain.reports.rendering import warn_about_missing_figure
-from geartrain.training.trace.run_files import pretty_json
 
 RESULT_FILES = ("reproduction.json", "checks.csv")
 FIGURE_FILES = ("figure.svg", "figure.pdf")

@@ -8,6 +8,10 @@ from dataclasses import replace
 from functools import cached_property
 from itertools import product
 
+from geartrain.auto.layout_search.base import LayoutSearch
+from geartrain.auto.layout_search.candidate import PlanCandidate
+from geartrain.auto.layout_search.evaluator import LayoutEvaluator
+from geartrain.auto.layout_search.space import CandidateLayout
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.planning.auto_parallel_summary import describe_gain_over_uniform_layout
@@ -16,10 +20,6 @@ from geartrain.planning.search_space import layout_searches
 from geartrain.simulator.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.simulator.rank_memory import most_memory_constrained_rank
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.tuning.layout_search.base import LayoutSearch
-from geartrain.tuning.layout_search.candidate import PlanCandidate
-from geartrain.tuning.layout_search.evaluator import LayoutEvaluator
-from geartrain.tuning.layout_search.space import CandidateLayout
 
 _MAX_RANKS = 128
 _MIN_SPEEDUP = 1.03

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.common.number_format import format_duration
+from geartrain.core.layout import BlockPlan, ParallelLayout
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.layout import BlockPlan, ParallelLayout
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 
 
 def describe_gain_over_uniform_layout(candidate: PlanCandidate) -> str:

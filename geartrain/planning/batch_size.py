@@ -14,6 +14,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from geartrain.core.shares import candidate_batch_sizes
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.settings import is_fine_tune
 from geartrain.simulator.costs.terms import local_batch_sizes
@@ -22,9 +25,6 @@ from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.training.shares import candidate_batch_sizes
 
 _TOKENS_PER_STEP_BY_MODEL_SIZE = ((1e9, 2**19), (6e9, 2**20), (math.inf, 2**22))
 _FINE_TUNING_TOKENS_PER_STEP = 2**17

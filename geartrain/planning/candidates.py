@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from geartrain.auto.layout_search.mesh_search import MeshSearch
+from geartrain.core.framework import EAGER
+from geartrain.core.strategy import Strategy
 from geartrain.planning.plan_job import framework_layouts
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
 from geartrain.simulator.prediction.run_spec import RunSpec
-from geartrain.training.core.framework import EAGER
-from geartrain.training.core.strategy import Strategy
-from geartrain.tuning.layout_search.mesh_search import MeshSearch
 
 _NUM_MESHES = 2
 

@@ -13,6 +13,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.number_format import format_count
 from geartrain.common.options import Option
 from geartrain.common.usercode.trust_policy import check_download_trusted
+from geartrain.core.framework import FrameworkSpec
 from geartrain.planning.job import JobConfig
 from geartrain.planning.job_length import JobLength
 from geartrain.planning.model_source import PretrainedModel, find_model_source
@@ -24,7 +25,6 @@ from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.tasks.causal_lm.documents import PREFERENCE_NOTE, load_documents
 from geartrain.tasks.causal_lm.records import find_files
 from geartrain.tasks.hf_config_file import build_transformers_config, load_transformers_config
-from geartrain.training.core.framework import FrameworkSpec
 
 _MIN_CHOSEN_SEQ_LEN = 1024  # the default of causal-lm
 _ESTIMATED_TOKEN = "|".join(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.common.errors import PlacementError
 from geartrain.common.number_format import format_duration, format_number
 from geartrain.common.units import format_bandwidth, format_size
@@ -13,7 +14,6 @@ from geartrain.planning.predictor import Predictor
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies import parse
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 
 
 def overhead_to_compute_ratio(prediction: Prediction) -> float:

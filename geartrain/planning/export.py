@@ -6,8 +6,8 @@ import shlex
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from geartrain.core.options.formatting import format_options
 from geartrain.planning.types import Plan
-from geartrain.training.core.strategy_format import format_options
 
 NODE_FILE = "plan-node.toml"
 """The cluster file that is saved with a plan for one of a cluster's later nodes."""

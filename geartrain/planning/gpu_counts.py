@@ -8,6 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
+from geartrain.auto.layout_search.bounds import LayoutBounds
+from geartrain.auto.layout_search.predictor import ProgressFn
+from geartrain.auto.layout_search.space import CandidateLayout, divisors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.planning.job_length import JobLength
@@ -18,9 +21,6 @@ from geartrain.planning.rental_cost import SAME_COST_RATIO, JobEstimate
 from geartrain.planning.search import plan as find_plan
 from geartrain.planning.types import Plan, PlanRequest
 from geartrain.simulator.prediction.error_range import error_range, load_error_widths
-from geartrain.tuning.layout_search.bounds import LayoutBounds
-from geartrain.tuning.layout_search.predictor import ProgressFn
-from geartrain.tuning.layout_search.space import CandidateLayout, divisors
 
 _MAX_DOUBLINGS = 3
 _MIN_SPEEDUP_PER_DOUBLING = 1.2

@@ -11,16 +11,22 @@ from typing import TYPE_CHECKING
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
-from geartrain.run.arguments import TaskLike, argument_type_error, require_int, resolve_task, validate_batch_size
+from geartrain.core.framework import FrameworkSpec
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.models.workload_options import parse_workload_spec
 from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
-from geartrain.training.core.framework import FrameworkSpec
+from geartrain.trainer.run.arguments import (
+    TaskLike,
+    argument_type_error,
+    require_int,
+    resolve_task,
+    validate_batch_size,
+)
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    from geartrain.core.task.definition import Task
 
 _OPTIMIZER_BY_TRAINER_NAME = {
     **dict.fromkeys(("adamw_torch", "adamw_torch_fused"), "adamw"),

@@ -12,7 +12,7 @@ from geartrain.common.options import Option
 from geartrain.planning.quantities import parse_count
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    from geartrain.core.task.definition import Task
 
 _MAX_EPOCHS = 1e6
 
@@ -79,7 +79,7 @@ def length_in_examples(examples: float | str, epochs: float = 1.0) -> JobLength:
 
 def length_of_task(task: Task, epochs: float) -> JobLength:
     """Return the length of `epochs` passes over a task's data. Raises `ConfigurationError` for a stream."""
-    from geartrain.training.task.definition import num_eval_samples  # it imports PyTorch
+    from geartrain.core.task.definition import num_eval_samples  # it imports PyTorch
 
     examples = task.num_train_samples()
     if examples is None:

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from geartrain.auto.layout_search.candidate import TIGHT_FIT_PENALTY
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.number_format import format_dollars, format_duration
 from geartrain.common.options import Option
 from geartrain.planning.rental_cost import SAME_COST_RATIO, JobEstimate
 from geartrain.simulator.prediction.assumptions import format_prediction_interval
-from geartrain.tuning.layout_search.candidate import TIGHT_FIT_PENALTY
 
 Outcome = Literal["within", "not checked", "may exceed", "exceeds"]
 _OUTCOMES_BEST_FIRST: tuple[Outcome, ...] = ("within", "not checked", "may exceed", "exceeds")

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 
+from geartrain.auto.layout_search.space import divisors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.number_format import format_number
 from geartrain.planning.plan_job import PlanJob
@@ -21,7 +22,6 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster, Host, Matrix
 from geartrain.simulator.compute.models import step_times
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.tuning.layout_search.space import divisors
 
 _MIN_COMPUTE_FRACTION = 0.8
 """Fused kernels are assumed to leave at least this fraction of the time of a plain step."""

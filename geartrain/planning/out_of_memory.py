@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from geartrain.auto.layout_search.mesh_search import MeshSearch
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.common.options import Option, join_options
 from geartrain.common.units import format_memory
@@ -18,7 +19,6 @@ from geartrain.simulator.prediction.prediction import format_memory_use
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.rank_memory import RankMemory
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.tuning.layout_search.mesh_search import MeshSearch
 
 _MAX_LISTED_REJECTIONS = 8
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.common.number_format import format_duration
 from geartrain.common.result import Paragraph
 from geartrain.common.units import format_memory
@@ -17,7 +18,6 @@ from geartrain.reports import charts
 from geartrain.reports.rendering import render_template
 from geartrain.reports.views import CellView, FigureView, RowView, TableView
 from geartrain.simulator.prediction.prediction import describe_memory, memory_by_category
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 
 if TYPE_CHECKING:
     import altair as alt

@@ -11,11 +11,14 @@ from pathlib import Path
 
 from rich.console import Console
 
+from geartrain.auto.layout_search.mesh_search import MeshSearch
+from geartrain.auto.layout_search.predictor import ProgressFn
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.common.garbage_collection import collect_garbage_less_often
 from geartrain.common.options import Option
 from geartrain.common.units import format_memory
+from geartrain.core.framework import EAGER
 from geartrain.planning.emit.registry import render_config_files
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.gpu_counts import GpuCounts, compare_gpu_counts, list_gpu_counts, plan_fewest_gpus
@@ -39,16 +42,13 @@ from geartrain.planning.settings import (
     micro_batch_size,
 )
 from geartrain.planning.types import Plan, PlanRequest
-from geartrain.run.arguments import format_task
-from geartrain.run.config import takes_fields_of
 from geartrain.simulator.cluster import Cluster, typical_cluster
 from geartrain.simulator.cluster.gpu_prices import list_priced_gpus, resolve_prices
 from geartrain.simulator.prediction.bottleneck_types import MemoryRemedy
 from geartrain.simulator.progress_display import ProgressOption, ProgressUpdate
 from geartrain.simulator.runs import arguments
-from geartrain.training.core.framework import EAGER
-from geartrain.tuning.layout_search.mesh_search import MeshSearch
-from geartrain.tuning.layout_search.predictor import ProgressFn
+from geartrain.trainer.run.arguments import format_task
+from geartrain.trainer.run.config import takes_fields_of
 
 _DEFAULT_CLUSTER = "ethernet-10g"
 _DEFAULT_CLUSTER_WORKERS = 8

@@ -7,8 +7,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
+from geartrain.auto.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.options import Option
+from geartrain.core.framework import EAGER, FrameworkSpec
+from geartrain.core.shares import DEFAULT_BATCH_PER_WORKER
 from geartrain.planning.batch_size import allowed_local_batch_sizes, default_lm_batch_size
 from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
 from geartrain.planning.job import JobConfig
@@ -33,9 +36,6 @@ from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.simulator.runs.run import Run
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.shares import DEFAULT_BATCH_PER_WORKER
-from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from geartrain.auto.layout_search.predictor import LayoutPredictor
 from geartrain.planning.types import PlanRequest
-from geartrain.tuning.layout_search.predictor import LayoutPredictor
 
 
 class Predictor(LayoutPredictor):

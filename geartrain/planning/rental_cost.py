@@ -9,6 +9,7 @@ from typing import Any
 
 from geartrain.common.number_format import format_count
 from geartrain.common.options import Option
+from geartrain.core.layout import REPLICATE_AXES, ParallelLayout, exclude_axes
 from geartrain.planning.job_length import JobLength
 from geartrain.planning.types import Plan
 from geartrain.simulator.cluster.gpu_prices import SECONDS_PER_HOUR, GpuPrice, PriceList
@@ -17,7 +18,6 @@ from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.prediction.error_range import ErrorRange
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.layout import REPLICATE_AXES, ParallelLayout, exclude_axes
 
 _DEFAULT_TOKENS = 1e9
 _DEFAULT_SAMPLES = 1e6

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.common.errors import GeartrainError
+from geartrain.core.strategy_parser import replace_options
 from geartrain.planning import search_space
 from geartrain.planning.predictor import Predictor
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.simulated import simulate
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 
 MAX_SIMULATED_RANKS = 64
 """Maximum number of workers to simulate."""

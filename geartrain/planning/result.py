@@ -13,6 +13,7 @@ from geartrain.common.number_format import format_duration, format_number
 from geartrain.common.options import Option, join_options
 from geartrain.common.result import DisplayItem, Paragraph, Result
 from geartrain.common.terminal_text import expand_plural_markers, wrap_command, wrap_text
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.planning import export, summary
 from geartrain.planning.limits import Limits, LimitVerdict
 from geartrain.planning.rental_cost import JobEstimate
@@ -22,7 +23,6 @@ from geartrain.simulator.prediction.assumptions import assumptions_as_json, desc
 from geartrain.simulator.prediction.bottleneck_types import MemoryRemedy
 from geartrain.simulator.prediction.prediction import describe_fit
 from geartrain.simulator.runs.run import Run
-from geartrain.training.trace.run_files import pretty_json
 
 PLAN_FILES = ("plan.html", "plan.json")
 _NUM_ROWS_IN_SUMMARY = 5

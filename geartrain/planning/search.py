@@ -18,7 +18,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
+from geartrain.auto.layout_search.mesh_search import MeshSearch
+from geartrain.auto.layout_search.predictor import ProgressFn
+from geartrain.auto.layout_search.space import list_hybrid_sharding_variants
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.core.options.fields import option_types
+from geartrain.core.options.formatting import format_option_value
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
 from geartrain.planning import explanation, out_of_memory, reranking, scaling_bounds, search_space
 from geartrain.planning.auto_parallel import AutoParallelSearchRunner
 from geartrain.planning.batch_size import (
@@ -35,14 +43,6 @@ from geartrain.planning.types import Plan, PlanRequest
 from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
 from geartrain.strategies.options import CheckpointOptions
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import format_option_value
-from geartrain.training.core.strategy_options import option_types
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.tuning.layout_search.candidate import PlanCandidate
-from geartrain.tuning.layout_search.mesh_search import MeshSearch
-from geartrain.tuning.layout_search.predictor import ProgressFn
-from geartrain.tuning.layout_search.space import list_hybrid_sharding_variants
 
 _MIN_ACTIVATION_SAVING = 0.01
 """More micro-batches are tried only while they save this fraction of the activations."""

@@ -11,21 +11,21 @@ import math
 import pkgutil
 from collections.abc import Iterator, Mapping, Sequence
 
+from geartrain.auto.layout_search.base import LayoutSearch
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.parts import part_entry_points
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.options.fields import option_types
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
+from geartrain.core.task.kind import TaskKind
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_options import option_types
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.training.task.kind import TaskKind
-from geartrain.tuning.layout_search.base import LayoutSearch
-from geartrain.tuning.search_space import SearchSpace
 
 _EXCLUSION_REASON_BY_REQUIREMENT: Mapping[str, str] = {
     "aggregating_switch": "it needs a switch that sums gradients, and cluster files do not say whether a switch can",

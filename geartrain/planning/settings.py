@@ -7,6 +7,9 @@ from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.core.framework import FrameworkSpec
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.graph.framework_profiles import load_framework
 from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
@@ -16,9 +19,6 @@ from geartrain.simulator.runs import arguments
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_parser import replace_options
 
 TRANSFORMERS = FrameworkSpec("transformers")
 DEEPSPEED = FrameworkSpec("deepspeed")

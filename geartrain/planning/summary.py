@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from rich.table import Table
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.common.number_format import (
     format_count,
     format_dollars,
@@ -41,7 +42,6 @@ from geartrain.simulator.prediction.prediction import (
     format_likely_memory_use,
     memory_warnings,
 )
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 
 
 def describe_time_and_cost(job: JobEstimate) -> str:

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.common.number_format import format_duration
+from geartrain.core.trace.chrome_trace import chrome_trace
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.reports.timeline import RunTimeline, TimelineInterval, TimelineRow, build_timeline, timeline_view
 from geartrain.reports.views import FigureView
 from geartrain.simulator.costs.resolution import resolve_parallel
@@ -16,9 +19,6 @@ from geartrain.simulator.graph.scheduler import OpTimeEstimator, StageTimelineSp
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.trace.chrome_trace import chrome_trace
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 
 _TITLE = "Timeline of a step"
 _MAX_INTERVALS = 8_000

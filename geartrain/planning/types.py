@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
+from geartrain.auto.layout_search.request import LayoutRequest
+from geartrain.core.shares import candidate_batch_sizes
+from geartrain.core.task.kind import TaskKind
 from geartrain.planning.settings import with_fused_loss
 from geartrain.simulator.cluster.spec import Cluster
-from geartrain.training.shares import candidate_batch_sizes
-from geartrain.training.task.kind import TaskKind
-from geartrain.tuning.layout_search.candidate import PlanCandidate
-from geartrain.tuning.layout_search.request import LayoutRequest
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from geartrain.common.units import format_bandwidth
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports.charts import ChartAxis, LineSeries, line_chart
 from geartrain.reports.comparison_figures import LineStyles
 from geartrain.reports.entries import Entry
@@ -18,7 +19,6 @@ from geartrain.reports.learning_curves import axis_title
 from geartrain.reports.verdict import Verdict
 from geartrain.reports.views import FigureView
 from geartrain.simulator.cluster.spec import LinkSpec
-from geartrain.training.results.run_result import RunResult
 
 if TYPE_CHECKING:
     import altair as alt

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from geartrain.common.number_format import format_workers
+from geartrain.core.results.run_result import ONE_WORKER, RunResult
 from geartrain.reports.charts import (
     GRAY_PALETTE_INDEX,
     ChartAxis,
@@ -20,7 +21,6 @@ from geartrain.reports.charts import (
 from geartrain.reports.entries import Entry
 from geartrain.reports.loader import read_step_records
 from geartrain.reports.views import FigureView
-from geartrain.training.results.run_result import ONE_WORKER, RunResult
 
 if TYPE_CHECKING:
     import altair as alt

@@ -12,7 +12,7 @@ from typing import Literal
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.number_format import format_mean_and_std
 from geartrain.common.table_format import format_table_time
-from geartrain.training.results.run_result import RunResult
+from geartrain.core.results.run_result import RunResult
 
 Quantity = Literal["step_time", "final_loss", "metric", "evaluation_loss", "time_to_target", "steps_to_target"]
 

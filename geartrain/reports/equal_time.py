@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports.entries import Entry
-from geartrain.training.results.run_result import RunResult
 
 TIE_TOLERANCE = 0.05
 """Relative difference up to which two times, losses or traffic volumes count as equal."""

@@ -18,10 +18,10 @@ from geartrain.common.output_files import output_folder, remove_outputs, write_f
 from geartrain.common.result import as_csv
 from geartrain.common.storage import parse_location, reject_url
 from geartrain.common.written_files import written_files
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports.loader import read_runs, read_step_records
-from geartrain.training.results.run_result import RunResult
-from geartrain.training.trackers.summary import is_number, run_config, run_summary
-from geartrain.training.trackers.writers import TRACKER_WRITERS, Point, TrackedRun, import_library
+from geartrain.trainer.trackers.summary import is_number, run_config, run_summary
+from geartrain.trainer.trackers.writers import TRACKER_WRITERS, Point, TrackedRun, import_library
 
 Row = dict[str, Any]
 

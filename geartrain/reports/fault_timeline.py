@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports.loader import JsonObject, read_step_records
 from geartrain.reports.timeline import (
     RunTimeline,
@@ -15,7 +16,6 @@ from geartrain.reports.timeline import (
     timeline_view,
 )
 from geartrain.reports.views import FigureView
-from geartrain.training.results.run_result import RunResult
 
 _MAX_STEP_GAP_SECONDS = 1e-9  # seconds; steps that are closer than this count as back to back
 _LEGEND = {"compute": "training", "background": "injected fault"}

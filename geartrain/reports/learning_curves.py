@@ -9,11 +9,11 @@ from statistics import fmean, median, stdev
 from typing import TYPE_CHECKING, Literal
 
 from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better, loss_name
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports.charts import ChartAxis, LineSeries, line_chart
 from geartrain.reports.comparison_figures import LineStyles, downsampling_stride, figure_title
 from geartrain.reports.entries import Entry
 from geartrain.reports.views import FigureView
-from geartrain.training.results.run_result import RunResult
 
 if TYPE_CHECKING:
     import altair as alt

@@ -20,16 +20,16 @@ from pydantic import BaseModel, Field
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.input_files import read_bytes, validate_json
 from geartrain.common.storage import wrap_read_errors
-from geartrain.reports.schemas import ArgumentsSchema, StepSchema, TraceSchema
-from geartrain.training.results.run_result import Baseline, RunResult, RunSetup
-from geartrain.training.results.schemas import Count
-from geartrain.training.trace.run_files import (
+from geartrain.core.results.run_result import Baseline, RunResult, RunSetup
+from geartrain.core.results.schemas import Count
+from geartrain.core.trace.run_files import (
     MAX_RUN_FILE_BYTES,
     RUN_FILE,
     STEPS_FILE,
     TRACE_FILE,
     read_checksummed_json,
 )
+from geartrain.reports.schemas import ArgumentsSchema, StepSchema, TraceSchema
 
 RESULTS_FILE = "compare.json"
 GRID_FILE = "grid.json"

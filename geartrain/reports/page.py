@@ -25,6 +25,8 @@ from geartrain.common.output_files import (
 )
 from geartrain.common.storage import is_remote, parse_location, reject_url
 from geartrain.common.written_files import ensure_record
+from geartrain.core.results.run_result import RunResult
+from geartrain.core.trace.run_files import REPORT_FILE, to_jsonable
 from geartrain.reports.bandwidth import bandwidth_figures
 from geartrain.reports.comparison_figures import LineStyles, consensus_figures, scaling_figures, step_breakdown_figure
 from geartrain.reports.entries import group_runs
@@ -46,8 +48,6 @@ from geartrain.reports.timeline import max_intervals_per_timeline
 from geartrain.reports.training_page import strategy_metric_figures, training_figures
 from geartrain.reports.verdict_text import render_verdict
 from geartrain.reports.views import FigureView
-from geartrain.training.results.run_result import RunResult
-from geartrain.training.trace.run_files import REPORT_FILE, to_jsonable
 
 
 @dataclass(frozen=True)

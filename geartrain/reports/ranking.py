@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from statistics import covariance, fmean, stdev
 
 from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better
+from geartrain.core.results.run_result import ONE_WORKER, RunResult
 from geartrain.reports.entries import (
     Entry,
     RunGroup,
@@ -44,7 +45,6 @@ from geartrain.reports.verdict import (
     StopCause,
     Verdict,
 )
-from geartrain.training.results.run_result import ONE_WORKER, RunResult
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from geartrain.common.table_format import format_table_time
 from geartrain.common.units import format_size
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports.charts import (
     COLORS,
     PALETTE,
@@ -23,7 +24,6 @@ from geartrain.reports.charts import (
 from geartrain.reports.loader import JsonObject, read_step_records
 from geartrain.reports.timeline import build_timeline, rank_names, select_ranks_to_display, timeline_view
 from geartrain.reports.views import FigureView
-from geartrain.training.results.run_result import RunResult
 
 MAX_PLOTTED_LINKS = 16
 """Maximum number of links in the traffic chart. The busiest ones are shown."""

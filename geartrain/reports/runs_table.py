@@ -9,12 +9,12 @@ from geartrain.common.number_format import format_throughput
 from geartrain.common.table_format import format_table_time
 from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.common.units import format_memory, format_size
+from geartrain.core.results.run_result import RunResult, main_metric_name
 from geartrain.reports.charts import BEST_RUN_LABEL_PREFIX
 from geartrain.reports.entries import describe_time_to_target
 from geartrain.reports.glossary import COLUMN_DEFINITIONS
 from geartrain.reports.verdict import Verdict
 from geartrain.reports.views import CellView, RowView, TableView
-from geartrain.training.results.run_result import RunResult, main_metric_name
 
 _Column = tuple[str, Callable[[RunResult], str | None]]
 """A column heading, and a function that returns a run's formatted value or None if it has none."""

@@ -5,7 +5,7 @@ from typing import Annotated, Required
 from pydantic import ConfigDict, Field, with_config
 from typing_extensions import TypedDict
 
-from geartrain.training.results.schemas import Count, NonNegative, OpenSchema, Timestamp
+from geartrain.core.results.schemas import Count, NonNegative, OpenSchema, Timestamp
 
 FiniteFloat = Annotated[float, Field(allow_inf_nan=False)]
 

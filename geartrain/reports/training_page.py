@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports import charts
 from geartrain.reports.rendering import render_template
 from geartrain.reports.views import FigureView
-from geartrain.training.results.run_result import RunResult
 
 _MAX_CURVE_POINTS = 500
 _MAX_MARKED_POINTS = 30

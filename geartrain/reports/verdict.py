@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum, auto
 from typing import Any, Literal
 
+from geartrain.core.trace.run_files import to_jsonable
 from geartrain.reports.entries import Entry, SeedStatistics
-from geartrain.training.trace.run_files import to_jsonable
 
 Outcome = Literal["winner", "no winner", "not checked"]
 Basis = Literal["time to target", "step time"]

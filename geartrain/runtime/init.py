@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 
+from geartrain.core.context import Context
+from geartrain.core.elastic import ElasticNode
 from geartrain.runtime.real.script_context import script_context
 from geartrain.runtime.thread_ranks import thread_rank_context
-from geartrain.training.core.context import Context
-from geartrain.training.core.elastic import ElasticNode
 
 JOIN_VARIABLE = "GEARTRAIN_JOIN"
 """The environment variable that holds the invite to an elastic job, or its path."""

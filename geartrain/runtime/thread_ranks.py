@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 _lookup: Callable[[], Context | None] | None = None
 

@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.parts import part_entry_points
-from geartrain.training.core.strategy import Strategy
+from geartrain.core.strategy import Strategy
 
 # Descriptions are stored on the strategy's class rather than in a global table. cloudpickle copies a class from a
 # script or a notebook with its attributes, but the receiving process does not run the decorators again.

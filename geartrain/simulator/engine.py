@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.core.context import Context
+from geartrain.core.services import ServicePlacement, default_nodes
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.injected_faults import FaultKind
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster, ClusterSubset
-from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement, default_nodes
-from geartrain.training.trace.rank_log import RunRecord
 
 if TYPE_CHECKING:
     from geartrain.runtime.real.engine import RealEngine

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, overload
 
+from geartrain.core.services import SWITCH_NODE_INDEX
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.host_work import host_resources_per_rank
 from geartrain.simulator.memory import FRAGMENTATION_FRACTION, gpu_memory_overhead
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.low_precision import BITSANDBYTES_QUANTIZERS
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.services import SWITCH_NODE_INDEX
 
 MemoryVerdict = Literal["fits", "tight", "does not fit"]
 

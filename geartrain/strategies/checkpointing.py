@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.options.fields import AccumulationOptions
+from geartrain.core.strategy import Strategy
 from geartrain.strategies.options import CheckpointOptions
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from geartrain.training.strategy_api import Context, Service, StepHooks, Task, TaskWorker, TrainingLoop
+    from geartrain.core.strategy_api import Context, Service, StepHooks, Task, TaskWorker, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,8 +35,8 @@ class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
     def _create_worker(
         self, ctx: Context, task: Task, attach: Callable[[Context, TrainingLoop], StepHooks]
     ) -> TaskWorker:
-        from geartrain.training.activation_checkpointing.worker import CheckpointingWorker
-        from geartrain.training.strategy_api import TaskWorker
+        from geartrain.core.activation_checkpointing.worker import CheckpointingWorker
+        from geartrain.core.strategy_api import TaskWorker
 
         if self.activation_checkpoint == "none":
             return TaskWorker(ctx, task, attach, num_microbatches=self.num_microbatches)
@@ -47,7 +47,7 @@ class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
         if self.activation_checkpoint == "none":
             yield self
             return
-        from geartrain.training.activation_checkpointing.recomputation import checkpointed_user_model
+        from geartrain.core.activation_checkpointing.recomputation import checkpointed_user_model
 
         with checkpointed_user_model(model, self.activation_checkpoint):
             yield replace(self, activation_checkpoint="none")

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.training.core.strategy_options import Count, OptionGroup
-from geartrain.training.layout import ActivationCheckpoint, FloatDtype, PipelineScheduleName
+from geartrain.core.layout import ActivationCheckpoint, FloatDtype, PipelineScheduleName
+from geartrain.core.options.fields import Count, OptionGroup
 
 
 @dataclass(frozen=True, kw_only=True)

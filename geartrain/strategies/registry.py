@@ -19,9 +19,9 @@ from geartrain.common.input_files import read_toml, record_input_file
 from geartrain.common.parts import part_entry_points
 from geartrain.common.plugins import PluginRegistry
 from geartrain.common.usercode.loader import load_user_class
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import format_options
-from geartrain.training.core.strategy_parser import build_strategy, split_name_and_options, split_strategy_list
+from geartrain.core.options.formatting import format_options
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import build_strategy, split_name_and_options, split_strategy_list
 
 FRAMEWORK_CONFIG_SUFFIXES = (".json", ".yaml", ".yml")
 

@@ -15,10 +15,10 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
+from geartrain.core.task.definition import Task
 from geartrain.tasks.classification_losses import classification_loss
 from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
 from geartrain.tasks.text import next_byte_metrics, split_into_sequences
-from geartrain.training.task.definition import Task
 
 _MODEL_SIZE = GPT2Size(
     hidden_size=128, num_layers=4, num_heads=4, vocab_size=256, seq_len=64, dropout=0.0, tie_embeddings=False

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.data import Dataset
 
+from geartrain.core.task.definition import Task
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.tasks.downloads import download
 from geartrain.tasks.models.resnet import resnet18, resnet50
 from geartrain.tasks.scheduled_task import ScheduledTask
-from geartrain.training.task.definition import Task
 
 # Unlike the version for Python, the binary one needs no unpickling.
 _URL = "https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz"

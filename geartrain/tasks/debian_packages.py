@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from geartrain.core.task.definition import Task
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.training.task.definition import Task
 
 DEBIAN_PACKAGES_FILE = Path(__file__).with_name("packages") / "debian-packages.npz"
 _NUM_WORDS = 3627

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
+from geartrain.core.task.definition import Task
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.training.task.definition import Task
 
 _DATASET_FILE = Path(__file__).with_name("images") / "digits.npz"
 

@@ -15,10 +15,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
+from geartrain.core.task.definition import Task
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.tasks.downloads import download
 from geartrain.tasks.scheduled_task import ScheduledTask
-from geartrain.training.task.definition import Task
 
 _DEBIAN_FOLDER = Path("/usr/share/datasets/fashion-mnist")
 _URL = "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com"

@@ -15,8 +15,8 @@ from geartrain.common.plugins import PluginRegistry
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.loader import import_user_file
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import fork_rng
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import fork_rng
 
 TASKS: PluginRegistry[type[Task]] = PluginRegistry(
     {

@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from geartrain.common.errors import TaskError, UnknownNameError
-from geartrain.training.task.definition import Task
+from geartrain.core.task.definition import Task
 
 _WARMUP_FRACTION = 0.05
 _DECAY_FRACTION = 0.3

@@ -17,12 +17,12 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import UnknownNameError
+from geartrain.core.task.definition import Task
+from geartrain.core.task.partition import Partition
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.tasks.downloads import download
 from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
 from geartrain.tasks.scheduled_task import ScheduledTask
-from geartrain.training.task.definition import Task
-from geartrain.training.task.partition import Partition
 
 _DEBIAN_FOLDER = Path("/usr/share/doc/python3.11/html/_sources")
 _ARCHIVE_URL = "https://www.python.org/ftp/python/3.11.2/Python-3.11.2.tgz"

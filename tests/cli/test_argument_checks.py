@@ -4,8 +4,8 @@ import pytest
 
 from geartrain.cli.argument_checks import check_arguments
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.options.formatting import format_options
 from geartrain.strategies import STRATEGY_REGISTRY, parse
-from geartrain.training.core.strategy_format import format_options
 
 VALUES = ("-1", "0", "1", "2", "0.5", "1e99", "true", "none", "1MiB", "ddp")
 

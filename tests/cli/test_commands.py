@@ -12,10 +12,10 @@ from geartrain.common.errors import (
     TaskError,
     UnknownNameError,
 )
-from geartrain.tuning.compare import compare
+from geartrain.compare import compare
 from tests.cli.calls import assert_rejected, run_cli
+from tests.compare.fakes import FakeEngine, grid
 from tests.printed_text import unwrapped
-from tests.tuning.compare.fakes import FakeEngine, grid
 
 BASE = ["compare", "--task", "digits"]
 

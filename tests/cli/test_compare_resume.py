@@ -9,11 +9,12 @@ import time
 
 import pytest
 
+from geartrain.checkpoint.files import METADATA_FILE, latest_checkpoint
 from geartrain.cli.main import main
+from geartrain.compare import runner
+from geartrain.compare.jobs import execute_job, failed_result
 from geartrain.reports.loader import read_runs
-from geartrain.run.resume import CHECKPOINT_DIR
-from geartrain.training.checkpoint.files import METADATA_FILE, latest_checkpoint
-from geartrain.tuning.compare.jobs import execute_job, failed_result
+from geartrain.trainer.run.resume import CHECKPOINT_DIR
 from tests.printed_text import unwrapped
 
 GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--batch", "64", "--steps", "50"]
@@ -214,7 +215,7 @@ def test_failed_baseline_is_reported_and_repeated_on_resume(reason, code, capsys
     def fail_baseline(grid, job, engines):
         return failed_result(job, reason) if job.is_baseline else execute_job(grid, job, engines)
 
-    monkeypatch.setattr("geartrain.tuning.compare.runner.execute_job", fail_baseline)
+    monkeypatch.setattr(runner, "execute_job", fail_baseline)
     with pytest.raises(SystemExit) as ended:
         main([*GRID, "--strategies", "ddp", "--steps", "1", "--jobs", "1", "--out", str(tmp_path)])
     assert ended.value.code == code and reason in unwrapped(capsys.readouterr().err)

@@ -9,8 +9,8 @@ import pytest
 from geartrain.cli.main import main
 from geartrain.cli.strategy_description import REQUIREMENT_DESCRIPTIONS, describe_strategy
 from geartrain.common.errors import UnknownNameError, closest_name
+from geartrain.core.strategy import Requirements
 from geartrain.strategies import STRATEGY_REGISTRY
-from geartrain.training.core.strategy import Requirements
 from tests.cli.calls import rejection, run_cli
 from tests.printed_text import unwrapped
 

@@ -9,10 +9,10 @@ import torch
 from typer.testing import CliRunner
 
 import geartrain as gt
+from geartrain.checkpoint.dcp import DistributedCheckpointWriter
 from geartrain.cli.app import app
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
 from geartrain.common.options import Option
-from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter
 
 COMPARE = "compare --task digits --cluster ethernet-1g --workers 2 --strategies ddp --jobs 1"
 RUN = "ddp--ethernet-1g--2"

@@ -1,8 +1,8 @@
 """What `geartrain train` says after Ctrl-C."""
 
 import geartrain as gt
-from geartrain.run.resume import describe_interruption
-from tests.training.task.parts import make_task
+from geartrain.trainer.run.resume import describe_interruption
+from tests.core.task.parts import make_task
 
 
 def test_message_names_the_step_that_a_resume_starts_from(tmp_path):

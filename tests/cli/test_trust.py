@@ -5,8 +5,8 @@ import pytest
 from geartrain.cli.main import main
 from geartrain.common.errors import TaskError
 from geartrain.common.usercode import loader
+from geartrain.core.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.tasks.causal_lm.task import CausalLM
-from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
 from tests.printed_text import unwrapped
 
 

@@ -6,7 +6,7 @@ import torch
 import geartrain as gt
 from geartrain.comm.codecs.random_k import RandomK, draw_positions
 from geartrain.common.errors import ConfigurationError
-from geartrain.run.device import select_device
+from geartrain.trainer.run.device import select_device
 from tests.fake_cuda.processes import with_fake_gpu
 
 

@@ -10,12 +10,12 @@ from safetensors.torch import load
 from typer.testing import CliRunner
 
 import geartrain as gt
+from geartrain.checkpoint import writer
+from geartrain.checkpoint.files import latest_checkpoint, list_checkpoints
 from geartrain.cli.app import app
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
 from geartrain.common.output_files import claim_folder
 from geartrain.common.storage import list_files, parse_location, remove_tree
-from geartrain.training.checkpoint import writer
-from geartrain.training.checkpoint.files import latest_checkpoint, list_checkpoints
 from tests.conformance.tasks import CurveFitTask
 
 pytestmark = pytest.mark.usefixtures("workdir")

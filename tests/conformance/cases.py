@@ -9,12 +9,12 @@ from pathlib import Path
 
 import geartrain
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.strategy import Strategy, TrainingEffect
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.engine import Engine, RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
-from geartrain.training.core.strategy import Strategy, TrainingEffect
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
 
 VARIANTS = {

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
-from geartrain.training.strategy_api import BucketExchange, Paper, Requirements, Strategy, bucketed_hooks
+from geartrain.core.strategy_api import BucketExchange, Paper, Requirements, Strategy, bucketed_hooks
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,11 +12,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain
+from geartrain.core.exchange_timer import ExchangeTimer
+from geartrain.core.task.rng import fork_rng
 from geartrain.runtime.real.context import RealContext
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 from geartrain.strategies import parse
-from geartrain.training.core.exchange_timer import ExchangeTimer
-from geartrain.training.task.rng import fork_rng
 from tests.conformance.cases import SPECIALIZED_TASKS
 from tests.conformance.tasks import CurveFitTask
 from tests.fake_cuda.activity import Activity, recording

@@ -4,6 +4,13 @@ import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
+from geartrain.auto.layout_search.base import LayoutSearch
+from geartrain.auto.strategy import Auto
+from geartrain.core.context import Context
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.trace.rank_log import CommOp, RunRecord
+from geartrain.core.worker import Service
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
@@ -13,13 +20,6 @@ from geartrain.simulator.engine import Engine
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.simulated_cost import traffic_per_step
 from geartrain.simulator.step_cost import Traffic
-from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Service
-from geartrain.training.task.definition import Task
-from geartrain.training.trace.rank_log import CommOp, RunRecord
-from geartrain.tuning.auto.strategy import Auto
-from geartrain.tuning.layout_search.base import LayoutSearch
 
 CLUSTER = load_cluster("ethernet-10g")
 MULTI_NIC_CLUSTER = load_cluster("dgx-a100")

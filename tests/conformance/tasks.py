@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.definition import Task
+from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.tasks.digits import Digits
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.definition import Task
-from geartrain.training.task.sharded_batches import ShardedBatches
 
 SHAPES = ((3, 5), (7,), (2, 2, 2), (1,))
 """Parameter shapes with 31 elements in total, which no worker count from 2 to 30 divides."""

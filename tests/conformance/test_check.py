@@ -10,15 +10,15 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.cli.main import main
+from geartrain.compare.conformance.checks import ConformanceSuite
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.conformance.local_claims import LocalSGDClaims
+from geartrain.core.strategy_api import StepHooks, Strategy
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.prediction.simulated_cost import NON_PERIODIC_TRAFFIC_WARNING
 from geartrain.simulator.runs.arguments import resolve_cluster
-from geartrain.training.strategy_api import StepHooks, Strategy
-from geartrain.tuning.conformance.checks import ConformanceSuite
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.conformance.local_claims import LocalSGDClaims
-from tests.training.task.parts import INPUTS, LABELS, make_task, network
+from tests.core.task.parts import INPUTS, LABELS, make_task, network
 
 
 class ForgetfulHooks(StepHooks):
@@ -138,7 +138,7 @@ def test_comparison_without_updates_is_skipped():
     ],
 )
 def test_command_distinguishes_a_difference_from_a_failed_run(changes, code, status, step, workdir, capsys):
-    (workdir / "mine.py").write_text(f"from tests.training.task.parts import *\ntask = make_task({changes})")
+    (workdir / "mine.py").write_text(f"from tests.core.task.parts import *\ntask = make_task({changes})")
     with pytest.raises(SystemExit) as ended:
         main(["check", "--task", "mine.py:task", "--steps", "2", "--json"])
     printed = json.loads(capsys.readouterr().out)

@@ -5,7 +5,10 @@ import math
 import pytest
 import torch
 
+from geartrain.auto.layout_search.base import LayoutSearch
 from geartrain.common.errors import NonFiniteLossError
+from geartrain.compare.conformance.checks import ConformanceSuite
+from geartrain.compare.conformance.claims import Equivalence
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated import op_cost_cache
@@ -14,10 +17,7 @@ from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.tasks.digits import Digits
-from geartrain.training.trainer import Trainer
-from geartrain.tuning.conformance.checks import ConformanceSuite
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.layout_search.base import LayoutSearch
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import (
     CONVERGENCE_STEPS,
     EXEMPTIONS,

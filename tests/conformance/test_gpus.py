@@ -5,9 +5,9 @@ import math
 import pytest
 
 from geartrain.comm.collectives.background import BackgroundCollectives
+from geartrain.core.task.batch import Batch
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 from geartrain.strategies import STRATEGY_REGISTRY, parse
-from geartrain.training.task.batch import Batch
 from tests.conformance.gpu_runs import (
     nccl_threads,
     run_attached,

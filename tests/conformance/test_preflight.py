@@ -15,7 +15,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.tuning.conformance import preflight
+from geartrain.compare.conformance import preflight
 
 pytestmark = pytest.mark.preflight
 

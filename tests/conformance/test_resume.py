@@ -10,21 +10,21 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.common.errors import ConfigurationError
-from geartrain.common.written_files import RECORD_FILE
-from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
-from geartrain.simulator.compute.models import Roofline
-from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.strategies import STRATEGY_REGISTRY, parse
-from geartrain.training.checkpoint.files import (
+from geartrain.checkpoint.files import (
     latest_checkpoint,
     list_checkpoints,
     merge_earlier_logs,
     read_checkpoint_metadata,
 )
-from geartrain.training.checkpoint.manager import CheckpointConfig, read_rank_state
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.checkpoint.manager import CheckpointConfig, read_rank_state
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.written_files import RECORD_FILE
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
+from geartrain.simulator.compute.models import Roofline
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import (
     check_applies,
     one_per_family,

@@ -6,8 +6,8 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, StrategyError
+from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
-from geartrain.training.task.evaluation import evaluate_metrics
 from tests.conformance.cases import SPECIALIZED_TASKS, strategy_variants
 
 NAMES = [name for name in STRATEGY_REGISTRY if name not in general_strategies()]

@@ -10,13 +10,13 @@ from torch.nn import functional as F
 from torch.utils.data import default_collate
 
 import geartrain as gt
+from geartrain.checkpoint.files import list_checkpoints
+from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import general_strategies, parse
-from geartrain.training.checkpoint.files import list_checkpoints
-from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import run
 from tests.plain_loop import grouped_adamw, lm_loss, padded_samples, train_plain, warmup_decay

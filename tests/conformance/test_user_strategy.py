@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from geartrain.common.errors import StrategyError, UnknownNameError
+from geartrain.compare.conformance.claims import Claims
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.tuning.conformance.claims import Claims
 from tests.conformance import test_conformance as suite
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import train

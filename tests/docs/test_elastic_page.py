@@ -14,12 +14,12 @@ import pytest
 
 import geartrain as gt
 from benchmarks.common.nats_cluster import NatsCluster
-from geartrain.runtime.elastic.client import Client
-from geartrain.runtime.elastic.credentials import SERVER_NAME
-from geartrain.runtime.elastic.observer import JobObserver
+from geartrain.elastic.client import Client
+from geartrain.elastic.credentials import SERVER_NAME
+from geartrain.elastic.observer import JobObserver
 from tests.docs.pages import PAGES, ROOT, find_examples
+from tests.elastic.test_status import RECORD, summarize, write_record
 from tests.job_server import require_nats_server
-from tests.runtime.elastic.test_status import RECORD, summarize, write_record
 
 PAGE = PAGES["train/elastic.md"]
 FILES = {example.title: example.source for example in find_examples(PAGE + PAGES["train/operations.md"])}

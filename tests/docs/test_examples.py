@@ -53,16 +53,16 @@ EXCEPTIONS = [
     (
         "research/compare.md",
         ("ray ", "compare_on_ray.py", "python compare_on_ray.py"),
-        "tests/tuning/compare/test_executor.py runs it on a Ray cluster",
+        "tests/compare/test_executor.py runs it on a Ray cluster",
     ),
     ("research/federated.md", "flower_clients.py", "downloads MNIST; test_federated_page.py runs it on other images"),
     ("train/item-encoders.md", "pretrained_text.py", "downloads a model; test_item_encoder.py loads one from a folder"),
-    ("train/own-loop.md", "loop_without_loader.py", "a fragment; tests/training/example_loops.py has such a loop"),
+    ("train/own-loop.md", "loop_without_loader.py", "a fragment; tests/trainer/example_loops.py has such a loop"),
     ("start/chat.md", "", "needs two nodes; test_chat_page.py runs it"),
     ("train/elastic.md", "", "needs several nodes; test_elastic_page.py runs it"),
     ("train/operations.md", "", "needs Docker and systemd; test_elastic_page.py runs its commands without them"),
     ("train/large-models.md", "torchrun --nnodes 3", "needs three nodes with GPUs, and downloads a model"),
-    ("train/clusters.md", "slow_link.sh", "tests/run/test_slow_link.py runs it, and counts its bytes"),
+    ("train/clusters.md", "slow_link.sh", "tests/trainer/run/test_slow_link.py runs it, and counts its bytes"),
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),
 ]
 

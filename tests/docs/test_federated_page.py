@@ -11,12 +11,12 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import geartrain as gt
+from geartrain.core.roster import draw
+from geartrain.core.task.client_batches import ClientBatches
 from geartrain.simulator.cluster import InjectedFault
 from geartrain.strategies.servers.asynchronous import AsyncServerService
-from geartrain.training.core.roster import draw
-from geartrain.training.task.client_batches import ClientBatches
 from tests.docs.pages import PAGES, find_examples
-from tests.training.test_rounds import CLUSTER, LOCAL_BATCH, build, client_data, loss, regression, train, weights
+from tests.trainer.loop.test_rounds import CLUSTER, LOCAL_BATCH, build, client_data, loss, regression, train, weights
 
 LR = 0.05
 SCAFFOLD = "scaffold.py:Scaffold:period=3,local_epochs=1"

@@ -23,7 +23,12 @@ from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV, create_server_store
 from tests.fake_cuda import driver, sanitizer
 
-_PRELOADED_MODULES = (*SLOW_IMPORTS, "geartrain.train", "torch.distributed._tools", "torch.distributed.checkpoint")
+_PRELOADED_MODULES = (
+    *SLOW_IMPORTS,
+    "geartrain.trainer.train",
+    "torch.distributed._tools",
+    "torch.distributed.checkpoint",
+)
 
 _group_numbers = itertools.count()
 

@@ -18,7 +18,7 @@ from torch import nn
 from benchmarks.faults.elastic_job import FORK, ElasticJob, preload
 from benchmarks.faults.elastic_reference import LARGE_WIDTH, Method, build_model
 from benchmarks.faults.nodes import send_signal
-from geartrain.runtime.elastic.presence import SILENCE_SECONDS
+from geartrain.elastic.presence import SILENCE_SECONDS
 from tests.faults import elastic_loops
 
 DDP = Method()

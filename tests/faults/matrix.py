@@ -17,15 +17,15 @@ from pathlib import Path
 
 import pytest
 
+from geartrain.checkpoint.files import latest_checkpoint, list_checkpoints
+from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.common.errors import RunError
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.emulated.engine import EmulatedEngine
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.checkpoint.files import latest_checkpoint, list_checkpoints
-from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.engines import real_engine
 from tests.faults.task import DAMAGED, FULL_DISK, RANK, SLOW_STEP_SECONDS, STEP, FaultyTask
 

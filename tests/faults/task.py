@@ -10,8 +10,8 @@ from pathlib import Path
 
 import torch
 
+from geartrain.core.task.batch import Batch, Batches
 from geartrain.tasks.digits import Digits
-from geartrain.training.task.batch import Batch, Batches
 
 RANK, STEP = 1, 3
 SLOW_STEP_SECONDS = 12.0

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from geartrain.cli.main import main
 from geartrain.common.resource_limits import MAX_RANKS
+from geartrain.core.trace.run_files import checksummed_json
 from geartrain.simulator.compute.device_profile import BUILTIN_PROFILES_DIR
-from geartrain.training.trace.run_files import checksummed_json
 from tests.fuzzing import mutations
 
 ROOT = Path(__file__).parents[2]

@@ -12,14 +12,14 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from geartrain.checkpoint.files import find_last_valid_checkpoint, merge_earlier_logs, read_checkpoint_metadata
+from geartrain.checkpoint.manager import CheckpointConfig, read_rank_state
+from geartrain.core.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.reports.loader import read_runs, read_trace
 from geartrain.simulator.cluster.files import load_cluster, parse_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse, parse_list
-from geartrain.training.checkpoint.files import find_last_valid_checkpoint, merge_earlier_logs, read_checkpoint_metadata
-from geartrain.training.checkpoint.manager import CheckpointConfig, read_rank_state
-from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
 from tests.fuzzing import commands, mutations
 

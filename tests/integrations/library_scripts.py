@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import geartrain as gt
 from geartrain.integrations.lightning import GeartrainFabricStrategy, GeartrainStrategy
 from geartrain.integrations.transformers import GeartrainTrainer
-from tests.training.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
+from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
 ROWS = 60
 

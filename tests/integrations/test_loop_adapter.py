@@ -10,7 +10,7 @@ import geartrain
 from geartrain.common.errors import StrategyError
 from geartrain.integrations.loop_adapter import TrainingLoopAdapter
 from geartrain.strategies import parse
-from tests.training.loops import run
+from tests.trainer.loops import run
 
 
 def make_model_and_optimizer(ctx):

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from geartrain.auto.layout_search.space import LayoutSearchSpace
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.planning import batch_size
 from geartrain.planning.predictor import Predictor
@@ -13,7 +14,6 @@ from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.simulated import simulate
 from geartrain.simulator.workload.transforms import with_activation_checkpointing
 from geartrain.strategies import parse
-from geartrain.tuning.layout_search.space import LayoutSearchSpace
 from tests.planning import builders
 
 SMALL_GPT = "gpt2:num_layers=8,hidden_size=96,vocab_size=128,dtype=fp32"

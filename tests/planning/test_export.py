@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.planning.export import ModelAndClusterNames, as_command, as_json
 from geartrain.planning.types import Plan
 from geartrain.simulator.compute.models import Roofline
@@ -12,7 +13,6 @@ from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 from tests.planning import builders
 
 NAMES = ModelAndClusterNames(kind="workload", model_name="resnet18", cluster="ethernet-10g")

@@ -13,12 +13,12 @@ from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 import geartrain as gt
+from geartrain.auto.layout_search.space import LAYOUTS_BY_FRAMEWORK
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.planning.summary import time_and_cost_table
 from geartrain.simulator.models.hf_download import load_hf_config
 from geartrain.tasks.causal_lm.documents import load_documents
 from geartrain.tasks.hf_config_file import block_hf_hub_requests
-from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK
 from tests.planning.cli.test_plan import run
 from tests.planning.test_job_length import LAYERS, write_records
 from tests.printed_text import unwrapped

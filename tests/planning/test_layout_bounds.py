@@ -7,19 +7,19 @@ import pytest
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
-from geartrain.planning.predictor import Predictor
-from geartrain.planning.types import PlanRequest
-from geartrain.simulator.cluster import load_cluster, typical_cluster
-from geartrain.simulator.models.workloads import get_workload
-from geartrain.training.core.framework import parse_framework
-from geartrain.tuning.layout_search.bounds import LayoutBounds
-from geartrain.tuning.layout_search.mesh_search import MeshSearch
-from geartrain.tuning.layout_search.space import (
+from geartrain.auto.layout_search.bounds import LayoutBounds
+from geartrain.auto.layout_search.mesh_search import MeshSearch
+from geartrain.auto.layout_search.space import (
     LAYOUTS_BY_FRAMEWORK,
     CandidateLayout,
     LayoutSearchSpace,
     divisors,
 )
+from geartrain.core.framework import parse_framework
+from geartrain.planning.predictor import Predictor
+from geartrain.planning.types import PlanRequest
+from geartrain.simulator.cluster import load_cluster, typical_cluster
+from geartrain.simulator.models.workloads import get_workload
 
 LLAMA = "llama3-8b:num_layers=8,seq_len=4096"
 MODELS = (LLAMA, "llama3-8b:tuning=lora", "gpt2", "mixtral-8x7b", "resnet50")

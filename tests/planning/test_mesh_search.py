@@ -6,12 +6,12 @@ from itertools import product
 import pytest
 
 import geartrain as gt
+from geartrain.auto.layout_search.mesh_search import MeshSearch
+from geartrain.auto.layout_search.space import CandidateLayout
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
 from geartrain.simulator.cluster import typical_cluster
 from geartrain.simulator.models.workloads import get_workload
-from geartrain.tuning.layout_search.mesh_search import MeshSearch
-from geartrain.tuning.layout_search.space import CandidateLayout
 
 LLAMA = "llama3-8b:num_layers=8,seq_len=4096"
 

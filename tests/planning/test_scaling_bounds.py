@@ -9,11 +9,11 @@ import torch.distributed as dist
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.common import compute_accounting
 from geartrain.common.op_cost import OpCost
+from geartrain.core.services import ServicePlacement
 from geartrain.planning import scaling_bounds
 from geartrain.simulator.cluster.files import parse_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.core.services import ServicePlacement
 
 RATE = 1e9
 CLUSTER = parse_cluster("""

@@ -10,20 +10,20 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from geartrain.auto.layout_search.candidate import PlanCandidate
+from geartrain.auto.layout_search.evaluator import LayoutEvaluator
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.model.analysis.structure import Block
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
 from geartrain.planning import explanation, reranking, scaling_bounds, search_space
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import plan, tune_strategy_options
 from geartrain.simulator.costs.parallel import ParallelCostModel
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
-from geartrain.training.analysis.structure import Block
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.tuning.conformance.claims import Claims
-from geartrain.tuning.layout_search.candidate import PlanCandidate
-from geartrain.tuning.layout_search.evaluator import LayoutEvaluator
-from geartrain.tuning.search_space import SearchSpace
 from tests.planning import builders
 
 

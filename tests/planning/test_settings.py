@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.framework import EAGER, parse_framework
 from geartrain.planning import settings
 from geartrain.simulator.cluster import typical_cluster
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.workload.spec import LoRASettings
 from geartrain.strategies import parse
-from geartrain.training.core.framework import EAGER, parse_framework
 from tests.simulator.prediction.toy_setup import language_model, make_spec, workload
 
 

@@ -10,6 +10,8 @@ from torch import nn
 
 import geartrain as gt
 from benchmarks.speed.auto_large import LLAMA_8B, gpu_cluster
+from geartrain.auto.choice import parse_choice
+from geartrain.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from geartrain.simulator.cluster.files import local_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
@@ -17,8 +19,6 @@ from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.runs.stage_memory import fit_stages
 from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
-from geartrain.training.checkpoint.files import list_checkpoints, read_checkpoint_metadata
-from geartrain.tuning.auto.choice import parse_choice
 from tests.fake_cuda.processes import launch_with_fake_gpus
 
 PIPELINE = "pipeline:num_microbatches=24,activation_checkpoint=full"

@@ -8,10 +8,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
+from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.simulator.cluster import LinkSpec, Star
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.tuning.layout_search.candidate import PlanCandidate
 from tests.simulator.emulated.support import cluster
 
 BYTES_PER_SECOND = 2.5e6

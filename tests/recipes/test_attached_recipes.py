@@ -11,7 +11,7 @@ import torch.distributed as dist
 import geartrain as gt
 from geartrain.strategies import parse
 from tests.recipes.recipes import RECIPES, plain_diloco, relative_error, torch_ddp, weights_of
-from tests.training.loops import ATTACHABLE, run
+from tests.trainer.loops import ATTACHABLE, run
 
 pytestmark = [
     pytest.mark.extended,

@@ -1,10 +1,10 @@
 """Build small synthetic run folders whose times are known exactly."""
 
-from geartrain.run.measurements import with_measurements
-from geartrain.training.results.run_result import RunResult, RunSetup
-from geartrain.training.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
-from geartrain.training.trace.run_files import checksummed_json, log_files, software_versions
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.core.results.run_result import RunResult, RunSetup
+from geartrain.core.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
+from geartrain.core.trace.run_files import checksummed_json, log_files, software_versions
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.trainer.run.measurements import with_measurements
 from tests.run_results import with_fields
 
 COMPUTE, TRANSFER = 0.004, 0.002

@@ -2,9 +2,9 @@
 
 from math import inf
 
+from geartrain.core.trace.fault_event import FaultEvent
 from geartrain.reports.fault_timeline import fault_figure
 from geartrain.reports.loader import read_run
-from geartrain.training.trace.fault_event import FaultEvent
 from tests.reports.html_helpers import figure_html
 from tests.reports.run_folders import make_record, write_run
 

@@ -8,9 +8,9 @@ import pytest
 
 from geartrain.cli.main import main
 from geartrain.common.errors import TaskError
+from geartrain.core.trace.run_files import CHECKSUM_KEY, checksummed_json
 from geartrain.reports.loader import read_runs
 from geartrain.reports.page import report_html, report_title, write_report
-from geartrain.training.trace.run_files import CHECKSUM_KEY, checksummed_json
 from tests.reports.html_helpers import ParsedHtml
 from tests.reports.run_folders import make_record, write_grid, write_run
 from tests.reports.test_verdict import FAILED, FAST, SLOW

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.compare.plot import comparison_figure
+from geartrain.core.results.run_result import Baseline, RunResult
 from geartrain.reports.bandwidth import bandwidth_sweeps, describe_sweep, find_crossovers
 from geartrain.reports.comparison_figures import MAX_CURVE_POINTS
 from geartrain.reports.page import report_html
 from geartrain.reports.ranking import rank_runs
 from geartrain.simulator.cluster.files import load_cluster
-from geartrain.training.results.run_result import Baseline, RunResult
-from geartrain.tuning.compare.plot import comparison_figure
 from tests.reports.run_folders import make_setup
 from tests.run_results import with_fields
 

@@ -2,9 +2,9 @@
 
 import json
 
+from geartrain.core.trace.run_files import STEPS_FILE
 from geartrain.reports.page import report_html
 from geartrain.reports.run_figures import MAX_HISTOGRAM_BINS, staleness_figure
-from geartrain.training.trace.run_files import STEPS_FILE
 from tests.reports.html_helpers import figure_html
 from tests.run_results import make_result
 

@@ -1,10 +1,10 @@
 import pytest
 
+from geartrain.core.trace.chrome_trace import chrome_trace
+from geartrain.core.trace.summary import summarise
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.reports.timeline import TimelineInterval, build_timeline, select_ranks_to_display, timeline_view
 from geartrain.reports.views import FigureView
-from geartrain.training.trace.chrome_trace import chrome_trace
-from geartrain.training.trace.summary import summarise
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from tests.reports.html_helpers import figure_html
 from tests.reports.run_folders import make_record
 

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from geartrain.core.results.run_result import Baseline
 from geartrain.reports.entries import format_time_to_target, group_runs
 from geartrain.reports.ranking import rank_runs
 from geartrain.reports.verdict import CaveatKind, DoubtKind, LeadCause, MissedTarget
 from geartrain.reports.verdict_text import render_verdict
-from geartrain.training.results.run_result import Baseline
 from tests.run_results import make_result, with_fields
 
 FAST = make_result(

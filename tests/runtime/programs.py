@@ -16,7 +16,7 @@ from torch import nn
 
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.common.torch_compat import add_group_to_world
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 
 def collectives(ctx: Context) -> dict[str, list[float]]:

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 import geartrain
 from geartrain.common.errors import ConfigurationError
-from geartrain.run.backend import create_real_engine
+from geartrain.trainer.run.backend import create_real_engine
 from tests.job_server import start_server
 from tests.runtime.other_platforms.typeshed import names_missing_on
 

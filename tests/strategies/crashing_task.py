@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.definition import Task
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.definition import Task
 from tests.conformance.tasks import CurveFitTask
 
 

@@ -5,15 +5,15 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.context import Context
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.worker import Service
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Service
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
 
 CLUSTER = load_cluster("ethernet-10g")
 

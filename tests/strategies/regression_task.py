@@ -5,10 +5,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.definition import Task
-from geartrain.training.task.sharded_batches import ShardedBatches
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.definition import Task
+from geartrain.core.task.sharded_batches import ShardedBatches
 
 
 class Line(nn.Module):

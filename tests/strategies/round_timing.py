@@ -1,5 +1,6 @@
 """Helpers that time local-update rounds on meta tensors, at a chosen all-reduce to compute ratio."""
 
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.papers.shared.setups import changed_cluster, uniform_workload
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
@@ -8,8 +9,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 NUMEL = 4_000_000
 BATCH = 64

@@ -20,10 +20,10 @@ from geartrain.comm.codecs.qsgd import QSGDCodec
 from geartrain.comm.codecs.random_k import RandomK
 from geartrain.comm.codecs.terngrad import SharedTernGradCodec, TernGradCodec
 from geartrain.common.errors import IncompatibleComponents, StrategyError
+from geartrain.compare.conformance.checks import ConformanceSuite
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
 from geartrain.strategies import parse
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.tuning.conformance.checks import ConformanceSuite
 from tests.conformance.cases import SIMULATED
 from tests.conformance.gpu_runs import nccl_threads, run_on_cpu_and_gpus, run_train
 from tests.conformance.harness import CLUSTER, StepRunner, predicted_traffic, run, sent_per_step

@@ -16,6 +16,7 @@ from geartrain.comm.exchange.transfers import Transpose
 from geartrain.comm.host_memory import matching_slices
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import IncompatibleComponents
+from geartrain.core.membership import Members
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.costs import local_sgd as local_sgd_costs
 from geartrain.simulator.prediction.analytical import predict
@@ -24,7 +25,6 @@ from geartrain.simulator.prediction.simulated import simulate
 from geartrain.simulator.runs.arguments import resolve_workload
 from geartrain.simulator.simulated.engine import SimulatedContext
 from geartrain.strategies import parse
-from geartrain.training.core.membership import Members
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, plain_loop, resume, train
 from tests.fake_cuda.processes import launch_with_fake_gpus

@@ -10,8 +10,8 @@ from torch import nn
 import geartrain as gt
 from geartrain.cli.strategy_description import describe_strategy
 from geartrain.common.errors import StrategyError
+from geartrain.core.options.fields import OptionGroup
 from geartrain.strategies import STRATEGY_REGISTRY, options, parse
-from geartrain.training.core.strategy_options import OptionGroup
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
 from tests.strategies.model_parallel.reference import mlp_recipe, residual_mlp

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geartrain.common.errors import StrategyError, UnknownNameError
+from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.papers.adascale.method import AdaScale
 from geartrain.papers.gear_training.method import Gear
 from geartrain.papers.spp.method import SPP
@@ -17,7 +18,6 @@ from geartrain.strategies.data_parallel.peer_to_peer import PeerToPeer
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.strategies.servers.parameter_server import ParameterServer
-from geartrain.training.core.framework import EAGER, FrameworkSpec
 
 
 def any_value(hint, default):

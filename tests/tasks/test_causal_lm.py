@@ -12,10 +12,10 @@ import torch
 import torch.nn.functional as F
 
 import geartrain as gt
+from geartrain.checkpoint.final_model import save_model
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.tasks.causal_lm.records import read_records
 from geartrain.tasks.registry import get_task
-from geartrain.training.checkpoint.final_model import save_model
 from tests.cli.calls import run_cli
 from tests.tasks.chats import CHAT_MODEL, capital_chats
 

@@ -12,15 +12,15 @@ import pytest
 import torch
 
 import geartrain as gt
+from geartrain.checkpoint.final_model import read_final_weights
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.run.arguments import format_task
+from geartrain.core.recipe import description
+from geartrain.core.task import dry_run, large_model, lazy_storage
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.tasks.causal_lm.task import CausalLM
 from geartrain.tasks.registry import get_task
-from geartrain.training.checkpoint.final_model import read_final_weights
-from geartrain.training.elastic_task import check_can_join
-from geartrain.training.recipe import description
-from geartrain.training.task import dry_run, large_model, lazy_storage
+from geartrain.trainer.loop.elastic_task import check_can_join
+from geartrain.trainer.run.arguments import format_task
 from tests.job_server import start_server
 from tests.tasks.test_causal_lm import random_chats, save_chat_model, write_jsonl
 
@@ -210,7 +210,7 @@ def test_a_pipeline_cannot_join_an_elastic_job():
 
 @pytest.mark.extended
 def test_a_model_that_exceeds_an_elastic_node_is_refused(monkeypatch, tmp_path):
-    monkeypatch.setattr("geartrain.run.preparation.min_replica_bytes", lambda task: 2**50)
+    monkeypatch.setattr("geartrain.trainer.run.preparation.min_replica_bytes", lambda task: 2**50)
     with start_server(tmp_path / "job") as server, pytest.raises(ConfigurationError, match="torchrun"):
         gt.train("digits", steps=1, batch=8, device="cpu", join=server.invite.encode(), out=tmp_path / "run")
 

@@ -5,10 +5,10 @@ import pickle
 import pytest
 
 from geartrain.common.errors import TaskError, UnknownNameError
+from geartrain.core.task.definition import Task
 from geartrain.tasks.debian_packages import PackagesText
 from geartrain.tasks.digits import Digits
 from geartrain.tasks.registry import TASKS, get_task
-from geartrain.training.task.definition import Task
 from tests.raising import raises_unknown_name
 
 USER_TASK_SOURCE = """

@@ -10,6 +10,7 @@ from typing import Any
 
 from benchmarks.accuracy.run_tables.columns import RunSettings, split_words
 from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.core.framework import FrameworkSpec
 from geartrain.planning.predict.memory_remedy import accumulate_until_fit
 from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.simulator.cluster import Cluster, resolve_gpu_name, typical_cluster
@@ -24,7 +25,6 @@ from geartrain.simulator.models.workloads import find_preset, get_workload
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.framework import FrameworkSpec
 
 _PRESET_BY_FAMILY = {"llama": "llama3-8b", "gpt": "gpt3-1.3b", "bert": "bert-large"}
 _FUSED_KERNEL_BY_NOTE = {"fused norm": "norm", "fused softmax": "softmax", "fused loss": "loss", "chunked loss": "loss"}

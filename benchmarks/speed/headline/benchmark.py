@@ -70,7 +70,7 @@ def prepare(steps: int) -> gt.Task:
     task = build_task(steps)
     task.build_optimizer(task.build_model(SEED))
     huggingface_hub.constants.HF_HUB_OFFLINE = True  # the nodes have no route to the internet
-    for module in ("hivemind", "geartrain.runtime.elastic.node", "geartrain.tuning.auto.strategy"):
+    for module in ("hivemind", "geartrain.elastic.node", "geartrain.auto.strategy"):
         importlib.import_module(module)
     preload_modules()
     return task

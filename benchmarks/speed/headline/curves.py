@@ -12,7 +12,7 @@ import torch
 
 import geartrain as gt
 from benchmarks.speed.headline.job import SEED, adapters
-from geartrain.training.task.evaluation import evaluate_metrics
+from geartrain.core.task.evaluation import evaluate_metrics
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -41,7 +41,7 @@ def check(
     Exit code 1 for an error or an incomplete check, 2 if the request is invalid.
     """
     import_torch_with_gc_paused()
-    from geartrain.tuning.conformance.check import check_strategies
+    from geartrain.compare.conformance.check import check_strategies
 
     options = drop_unset(task=task, strategies=strategies, workers=workers, batch=batch)
     options |= drop_unset(steps=steps, timeout=timeout, seed=seed, cluster=cluster)

@@ -31,7 +31,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.usercode.trust_policy import allow_code_from_data_files
 
 if TYPE_CHECKING:
-    from geartrain.tuning.compare.comparison import Comparison
+    from geartrain.compare.comparison import Comparison
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -200,11 +200,11 @@ def compare(
 
     import_torch_with_gc_paused()
     import geartrain as gt
+    from geartrain.compare.output_folder import restore_arguments
+    from geartrain.compare.search.folder import is_search_folder
     from geartrain.reports.figure import check_figure_path
     from geartrain.reports.loader import GRID_FILE
     from geartrain.runtime.launch.launch import current_launch
-    from geartrain.tuning.compare.output_folder import restore_arguments
-    from geartrain.tuning.search.folder import is_search_folder
 
     given = given_parameters(context)
     if names:

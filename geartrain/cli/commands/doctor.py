@@ -57,8 +57,8 @@ def doctor(
     wrong, 3 if --train could not check everything.
     """
     if train:
+        from geartrain.cli.doctor.self_test import SelfTestReport
         from geartrain.runtime.launch.launch import current_launch
-        from geartrain.tuning.self_test import SelfTestReport
 
         def command() -> SelfTestReport:
             if current_launch().rank == 0:

@@ -17,7 +17,7 @@ from geartrain.cli.command import CommandSpec
 from geartrain.cli.output import print_text
 
 if TYPE_CHECKING:
-    from geartrain.runtime.elastic.server import JobServer
+    from geartrain.elastic.server import JobServer
 
 logger = logging.getLogger(__name__)
 
@@ -69,8 +69,8 @@ def _exit_normally(signum: int, frame: FrameType | None) -> None:
 
 def _print_changes(server: JobServer) -> None:
     """Print the job's events and changes of state for as long as the server runs."""
-    from geartrain.runtime.elastic.observer import JobObserver
-    from geartrain.runtime.elastic.status import JobStatus
+    from geartrain.elastic.observer import JobObserver
+    from geartrain.elastic.status import JobStatus
 
     previous = JobStatus(state="not started")
     has_old_events = server.is_resumed

@@ -48,8 +48,8 @@ def _show_live(invite: str) -> None:
     from rich.live import Live
     from rich.text import Text
 
-    from geartrain.runtime.elastic.invite import Invite
-    from geartrain.runtime.elastic.observer import JobObserver
+    from geartrain.elastic.invite import Invite
+    from geartrain.elastic.observer import JobObserver
 
     with closing(JobObserver(Invite.load(invite))) as observer:
         current = observer.read()

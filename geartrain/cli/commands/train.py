@@ -22,7 +22,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.parts import part_entry_points
 from geartrain.common.storage import exists
 from geartrain.common.usercode.trust_policy import trust_command_line_scripts
-from geartrain.run.config import OPTION_SPECS, TrainManyConfig
+from geartrain.trainer.run.config import OPTION_SPECS, TrainManyConfig
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -98,8 +98,8 @@ def train(
         raise ConfigurationError(f"there is no training to resume in {str(folder)!r}; begin one with --out")
     import_torch_with_gc_paused()
     from geartrain.cli.output import print_json, print_notes, print_text
-    from geartrain.run.resume import describe_interruption
-    from geartrain.training.results.run_result import RunResult
+    from geartrain.core.results.run_result import RunResult
+    from geartrain.trainer.run.resume import describe_interruption
 
     def command() -> Any:
         reject_engine_under_launcher(options["engine"])

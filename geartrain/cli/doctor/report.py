@@ -12,8 +12,8 @@ from geartrain.cli.doctor.machine_info import MachineInfo
 from geartrain.cli.doctor.problems import find_problems
 from geartrain.common.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.common.units import format_bandwidth, format_time
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.runtime.launch.node_discovery import LaunchTopology
-from geartrain.training.trace.run_files import pretty_json
 
 _CLOCK_OFFSET_TOLERANCE = 0.01  # seconds; assumed error of reading a clock over the network
 _MAX_NODES_IN_BANDWIDTH_TABLE = 16  # larger jobs print no bandwidth matrix

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.comm import host_memory
-from geartrain.training.core.bucket_plan import assign_buckets
-from geartrain.training.core.buckets import trainable_parameters
+from geartrain.core.gradients.bucket_plan import assign_buckets
+from geartrain.core.gradients.buckets import trainable_parameters
 
 
 def gradient_or_zeros(parameter: nn.Parameter) -> Tensor:

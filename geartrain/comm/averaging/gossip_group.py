@@ -12,10 +12,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.checkpoint.barrier import CheckpointBarrier
 from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS, average_over_survivors
-from geartrain.training.checkpoint.barrier import CheckpointBarrier
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 
 @dataclass(frozen=True)

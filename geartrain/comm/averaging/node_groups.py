@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import torch.distributed as dist
 
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 
 def group_ranks_by_node(nodes: Sequence[int]) -> list[list[int]]:

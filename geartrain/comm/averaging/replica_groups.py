@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from geartrain.comm.averaging.node_groups import assign_replica_groups
 from geartrain.common.compute_accounting import untimed
-from geartrain.training.core.context import Context
-from geartrain.training.task.batch import Batch
+from geartrain.core.context import Context
+from geartrain.core.task.batch import Batch
 
 
 class ReplicaGroup:

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.collectives.registry import Collective
-from geartrain.training.core.context import BackgroundTask, Context
+from geartrain.core.context import BackgroundTask, Context
 
 
 class BackgroundCollectives:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import torch.distributed as dist
 
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 
 def new_worker_group(ctx: Context) -> dist.ProcessGroup:

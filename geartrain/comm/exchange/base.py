@@ -20,7 +20,7 @@ from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME
 from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.model_update import ModelUpdate
 from geartrain.comm.exchange.transfers import Gather, Max, Sum, Transfer
-from geartrain.training.core.control_plane import CoordinationLog
+from geartrain.core.control_plane import CoordinationLog
 
 Phases = Generator[list[Transfer], None, Callable[[], None]]
 """Yields the transfers of each phase. Returns the function that then writes the result, without communication."""

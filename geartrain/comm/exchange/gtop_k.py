@@ -23,8 +23,8 @@ from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Transfer
 from geartrain.common.compute_accounting import cache_op_costs
-from geartrain.training.core.context import Context
-from geartrain.training.core.membership import Members
+from geartrain.core.context import Context
+from geartrain.core.membership import Members
 
 
 @dataclass(frozen=True)

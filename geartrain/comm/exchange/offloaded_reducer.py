@@ -23,9 +23,9 @@ from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer, StartedBucket
 from geartrain.comm.offload_plan import split_into_buckets
 from geartrain.common.compute_accounting import preempting_compute
-from geartrain.training.core.context import Context
-from geartrain.training.core.finite import is_finite
-from geartrain.training.core.membership import Members
+from geartrain.core.context import Context
+from geartrain.core.gradients.finite import is_finite
+from geartrain.core.membership import Members
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from geartrain.comm.exchange.base import Exchange
 from geartrain.comm.exchange.gtop_k import GTopKTree
 from geartrain.comm.exchange.server import Server
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.training.core.user_part import UserPart
+from geartrain.core.options.user_part import UserPart
 
 CODECS: dict[str, Codec] = {
     "none": Dense(),

@@ -26,9 +26,9 @@ from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
 from geartrain.comm.exchange.server import SERVER_LOG_NAME
 from geartrain.comm.exchange.transfers import Sum, Transfer
 from geartrain.common.compute_accounting import cache_op_costs, untimed
-from geartrain.training.core.buckets import BucketLayout
-from geartrain.training.core.context import Context
-from geartrain.training.core.membership import Members
+from geartrain.core.context import Context
+from geartrain.core.gradients.buckets import BucketLayout
+from geartrain.core.membership import Members
 
 
 def bucket_specs(layouts: Sequence[BucketLayout]) -> list[BucketSpec]:

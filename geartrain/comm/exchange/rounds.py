@@ -19,8 +19,8 @@ from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.exchange.parts import SelectsParts
 from geartrain.comm.exchange.reducer import create_reducer
 from geartrain.common.torch_compat import scale_tensors_in_place
-from geartrain.training.core.context import Context
-from geartrain.training.core.membership import Members, Membership
+from geartrain.core.context import Context
+from geartrain.core.membership import Members, Membership
 
 
 class FlatChannel:

@@ -42,9 +42,9 @@ from geartrain.comm.exchange.base import Exchange, Phases, Reduction, aggregate
 from geartrain.comm.exchange.model_update import ModelUpdate, ServerModel
 from geartrain.comm.exchange.transfers import Transfer
 from geartrain.common.compute_accounting import untimed
-from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import CoordinationMessage
-from geartrain.training.core.membership import Members
+from geartrain.core.context import Context
+from geartrain.core.control_plane import CoordinationMessage
+from geartrain.core.membership import Members
 
 SERVER_LOG_NAME = "server"
 UPLOAD_TAG = 1

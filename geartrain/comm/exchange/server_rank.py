@@ -24,11 +24,11 @@ from geartrain.comm.exchange.server import (
     combine_uploads,
     update_model,
 )
-from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Service
+from geartrain.core.context import Context
+from geartrain.core.worker import Service
 
 if TYPE_CHECKING:
-    from geartrain.training.core.task_worker import TaskWorker
+    from geartrain.core.task_worker import TaskWorker
 
 _SHUTDOWN_TAG = 3
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME, get_all_reduce
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.training.core.context import Context
-from geartrain.training.core.membership import Members
+from geartrain.core.context import Context
+from geartrain.core.membership import Members
 
 
 class Transfer(ABC):

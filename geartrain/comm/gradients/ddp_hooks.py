@@ -20,7 +20,9 @@ from geartrain.comm.gradients.delay import GradientDelay
 from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
 from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.common.compute_accounting import repeatable_hook
-from geartrain.training.core.buckets import (
+from geartrain.core.context import Context
+from geartrain.core.elastic import RepeatStep, adapt_option
+from geartrain.core.gradients.buckets import (
     Bucket,
     BucketLayout,
     GradientBuckets,
@@ -28,12 +30,10 @@ from geartrain.training.core.buckets import (
     bucket_layouts,
     trainable_parameters,
 )
-from geartrain.training.core.context import Context
-from geartrain.training.core.elastic import RepeatStep, adapt_option
-from geartrain.training.core.finite import BufferGuard
-from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
-from geartrain.training.core.hyperparameters import sgd_momentum
-from geartrain.training.core.membership import Members
+from geartrain.core.gradients.finite import BufferGuard
+from geartrain.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
+from geartrain.core.membership import Members
+from geartrain.core.optim.hyperparameters import sgd_momentum
 
 if TYPE_CHECKING:
     from geartrain.comm.gradients.sparse_rows import SparseRows

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from geartrain.comm.averaging.flat_tensors import flat_tensors
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.backward import match_parameter_strides
-from geartrain.training.core.buckets import BucketLayout, trainable_parameters
-from geartrain.training.core.hooks import TaskLoop, TrainingLoop
+from geartrain.core.gradients.backward import match_parameter_strides
+from geartrain.core.gradients.buckets import BucketLayout, trainable_parameters
+from geartrain.core.hooks import TaskLoop, TrainingLoop
 
 
 class _GradientCopy:

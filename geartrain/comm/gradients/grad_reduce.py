@@ -10,7 +10,7 @@ from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME, Collective, get_all_reduce
 from geartrain.comm.exchange.transfers import start_all_reduce
-from geartrain.training.strategy_api import BucketExchange, Context
+from geartrain.core.strategy_api import BucketExchange, Context
 
 
 class AsyncGradReducer(BucketExchange):

@@ -11,7 +11,7 @@ from torch.optim import SGD, Optimizer
 from geartrain.comm import host_memory
 from geartrain.comm.codecs.base import BucketSpec, at_least_fp32
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.training.core.hyperparameters import sgd_momentum
+from geartrain.core.optim.hyperparameters import sgd_momentum
 
 
 class CompressedMomentum:

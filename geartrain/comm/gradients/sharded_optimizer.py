@@ -20,13 +20,13 @@ from geartrain.comm.gradients.shards import (
 )
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.backward import step_in_place
-from geartrain.training.core.buckets import BucketLayout, is_gradient_unused, trainable_parameters
-from geartrain.training.core.hyperparameters import CONFIGURATION_KEY
-from geartrain.training.core.optimizer_scope import OptimizerScope
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.task.definition import Task
+from geartrain.core.gradients.backward import step_in_place
+from geartrain.core.gradients.buckets import BucketLayout, is_gradient_unused, trainable_parameters
+from geartrain.core.optim.hyperparameters import CONFIGURATION_KEY
+from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.optim.shardability import check_optimizer_shardable
+from geartrain.core.task.definition import Task
 
 
 def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> BucketLayout:

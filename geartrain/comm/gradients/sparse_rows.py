@@ -18,9 +18,9 @@ from torch.optim import Optimizer
 
 from geartrain.common.devices import float64_device
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.training.core.buckets import BucketLayout
-from geartrain.training.core.finite import UpdateNorms
-from geartrain.training.core.membership import Members
+from geartrain.core.gradients.buckets import BucketLayout
+from geartrain.core.gradients.finite import UpdateNorms
+from geartrain.core.membership import Members
 
 _NO_GRADIENT = -1
 

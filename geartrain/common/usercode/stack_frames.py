@@ -23,10 +23,12 @@ SourceLocation = tuple[str, int, str]
 """A `(filename, line number, function name)` tuple."""
 
 _PACKAGE_DIR = str(Path(__file__).resolve().parents[2]) + os.sep
-_TRAINING_CODE_PATHS = tuple(
-    _PACKAGE_DIR + name + os.sep for name in ("comm", "integrations", "papers", "strategies", "tasks", "training")
+_TRAINING_FOLDERS = ("attach", "checkpoint", "comm", "core", "integrations", "papers", "strategies", "tasks")
+_TRAINING_CODE_PATHS = (
+    *(_PACKAGE_DIR + name + os.sep for name in _TRAINING_FOLDERS),
+    _PACKAGE_DIR + os.path.join("trainer", "loop") + os.sep,
 )
-_CONTEXT_FILE = _PACKAGE_DIR + os.path.join("training", "core", "context.py")
+_CONTEXT_FILE = _PACKAGE_DIR + os.path.join("core", "context.py")
 _ENTRY_POINTS: dict[int, CodeType] = {}
 """The code at which a walk up the stack ends, by its `id`. Hashing code would read all of it, for every frame."""
 _TORCH_SPEC = importlib.util.find_spec("torch")  # locates it without importing it

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, replace
 from statistics import fmean
 
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.papers.shared.checks import claimed, format_ratios, gain, speedups, within
 from geartrain.papers.shared.cifar_models import cifar_resnet18
 from geartrain.papers.shared.findings import Findings, ResultTable
@@ -14,7 +15,6 @@ from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 
 WORKERS = 4
 BATCH = WORKERS * 32

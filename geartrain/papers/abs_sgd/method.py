@@ -11,26 +11,26 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.checkpoint.resharding import reshard_residuals
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME, get_all_reduce
 from geartrain.common.compute_accounting import trace_forward
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.gradients.backward import weighted_backward
+from geartrain.core.gradients.buckets import bucket_layouts, find_nonfinite_flag_param, trainable_parameters
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import Count, Positive
+from geartrain.core.strategy import Paper, Requirements, Strategy
+from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
+from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.network.transfer_times import native_collective_cost
-from geartrain.training.checkpoint.resharding import reshard_residuals
-from geartrain.training.core.backward import weighted_backward
-from geartrain.training.core.buckets import bucket_layouts, find_nonfinite_flag_param, trainable_parameters
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Positive
-from geartrain.training.core.worker import FROZEN_ACCESS
-from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
-from geartrain.tuning.conformance.claims import Claims
 
 _LR_SCALE_WITH_MOMENTUM = 0.25
 """Our choice, from trials on `digits`. With momentum m, the delay lowers the limit of lr * curvature from 2 (1 + m) to

@@ -45,6 +45,14 @@ from geartrain.comm.averaging.replica_groups import ReplicaGroup, float_buffers,
 from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS, average_over_survivors, find_survivors
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, shard_layout
 from geartrain.common.compute_accounting import copy_or_simulate_copy
+from geartrain.core.gradients.buckets import GradientBuckets, flatten_parameters
+from geartrain.core.gradients.task_backward import TaskBackward
+from geartrain.core.initial_sync import check_same_weights
+from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.options.fields import AccumulationOptions, Count
+from geartrain.core.strategy import Requirements, Strategy
+from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
+from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     ActiveAverager,
     PairwiseModelAverager,
@@ -65,14 +73,6 @@ from geartrain.simulator.costs.terms import (
 )
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
-from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.optimizer_scope import OptimizerScope
-from geartrain.training.core.strategy import Requirements, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Count
-from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.core.worker import FROZEN_ACCESS
-from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
 
 
 @dataclass(frozen=True, kw_only=True)

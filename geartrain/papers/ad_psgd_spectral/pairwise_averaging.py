@@ -21,8 +21,8 @@ from geartrain.comm.averaging import gossip_graphs
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS
 from geartrain.common.compute_accounting import copy_or_simulate_copy
-from geartrain.training.core.context import BackgroundTask
-from geartrain.training.strategy_api import Context
+from geartrain.core.context import BackgroundTask
+from geartrain.core.strategy_api import Context
 
 _REQUEST_TAG = 1
 _REPLY_TAG = 2

@@ -14,20 +14,14 @@ from torch.optim import Optimizer
 
 from geartrain.comm.exchange_options import AllReduceAlgorithm
 from geartrain.comm.gradients.grad_reduce import make_grad_reducer
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.model import CostModel
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
-from geartrain.simulator.descriptions import describes
-from geartrain.simulator.network.transfer_times import native_collective_cost
-from geartrain.simulator.step_cost import sum_traffic_by_rank
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
-from geartrain.training.core.hooks import TaskLoop
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Positive, Size
-from geartrain.training.strategy_api import (
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.core.gradients.buckets import bucket_layouts, trainable_parameters
+from geartrain.core.hooks import TaskLoop
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import Count, Positive, Size
+from geartrain.core.strategy import Paper, Requirements, Strategy
+from geartrain.core.strategy_api import (
     Batches,
     BucketExchange,
     Context,
@@ -40,7 +34,13 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
-from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.simulator.descriptions import describes
+from geartrain.simulator.network.transfer_times import native_collective_cost
+from geartrain.simulator.step_cost import sum_traffic_by_rank
+from geartrain.strategies.data_parallel.ddp import DDP
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,11 +16,11 @@ from torch.fx.proxy import GraphAppendingTracer, TraceError
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat import FakeTensorMode
-from geartrain.training.analysis.block_tracer import intercept_blocks
-from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
-from geartrain.training.strategy_api import Batch, StrategyError, Task
-from geartrain.training.task.loss_group import call_in_loss_group
-from geartrain.training.task.rng import fork_rng
+from geartrain.core.model.analysis.block_tracer import intercept_blocks
+from geartrain.core.model.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.core.strategy_api import Batch, StrategyError, Task
+from geartrain.core.task.loss_group import call_in_loss_group
+from geartrain.core.task.rng import fork_rng
 
 
 def unsuitable_model_error(reason: str, advice: str = "move that code into a submodule") -> StrategyError:

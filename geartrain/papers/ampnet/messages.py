@@ -14,8 +14,8 @@ from torch import Tensor
 
 from geartrain.comm.collectives.p2p import post_send, wait_all
 from geartrain.common.compute_accounting import untimed
+from geartrain.core.strategy_api import Context
 from geartrain.papers.ampnet.call_graph import unsuitable_model_error
-from geartrain.training.strategy_api import Context
 
 _HEADER_TAG = 1
 _BODY_TAG = 2

@@ -12,6 +12,14 @@ import torch.distributed as dist
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import Count
+from geartrain.core.shares import shard_range
+from geartrain.core.strategy import Paper, Requirements, Roles, Strategy, check_supports_meta
+from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
+from geartrain.core.task.rng import seed_rng
 from geartrain.papers.ampnet.call_graph import SubmoduleCallGraph, trace_submodule_calls
 from geartrain.papers.ampnet.executor import DataflowExecutor, MicrobatchLoss
 from geartrain.papers.ampnet.messages import MessageKind, MessageTransport
@@ -20,14 +28,6 @@ from geartrain.papers.ampnet.placement import SubmodulePlacement, UpdateUnit
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.pipeline_stages import draw_seed
-from geartrain.training.core.optimizer_scope import OptimizerScope
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy, check_supports_meta
-from geartrain.training.core.strategy_options import Count
-from geartrain.training.shares import shard_range
-from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
-from geartrain.training.task.rng import seed_rng
-from geartrain.tuning.conformance.claims import Claims
 
 
 @dataclass(frozen=True, kw_only=True)

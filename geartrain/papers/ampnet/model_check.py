@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import torch
 
+from geartrain.core.model.side_effects import preserved_buffers
+from geartrain.core.strategy_api import Task
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.ampnet.call_graph import (
     SubmoduleCallGraph,
     trace_submodule_calls,
@@ -12,9 +15,6 @@ from geartrain.papers.ampnet.call_graph import (
 from geartrain.papers.ampnet.executor import DataflowExecutor
 from geartrain.papers.ampnet.messages import DataflowMessage, serialize_nested_tensors
 from geartrain.papers.ampnet.placement import NUM_EXAMPLE_SAMPLES, SubmodulePlacement
-from geartrain.training.side_effects import preserved_buffers
-from geartrain.training.strategy_api import Task
-from geartrain.training.task.rng import fork_rng
 
 _CPU = torch.device("cpu")
 

@@ -11,6 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
+from geartrain.core.model.side_effects import preserved_buffers
+from geartrain.core.strategy_api import Task
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.ampnet.call_graph import (
     SubmoduleCallGraph,
     run_fx_node,
@@ -18,9 +21,6 @@ from geartrain.papers.ampnet.call_graph import (
     trace_submodule_calls,
 )
 from geartrain.simulator.capture.op_cost import record_op_costs
-from geartrain.training.side_effects import preserved_buffers
-from geartrain.training.strategy_api import Task
-from geartrain.training.task.rng import fork_rng
 
 NUM_EXAMPLE_SAMPLES = 4
 _FLOP_PER_BYTE = 10  # weighs memory traffic against arithmetic, roughly as on a GPU in float32

@@ -13,6 +13,13 @@ from torch import Tensor
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.gradients.buckets import GradientBuckets, flatten_parameters
+from geartrain.core.gradients.task_backward import TaskBackward
+from geartrain.core.options.fields import Momentum, Positive
+from geartrain.core.strategy import OnLostWorker, Paper, Requirements, Roles
+from geartrain.core.strategy_api import Batches, Context, Service, Stateful, StepResult, Task, Worker
+from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.papers.shared.shared_machine import SharedMachine, several_machines_error
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.costs import terms as cost_terms
@@ -28,13 +35,6 @@ from geartrain.strategies.servers.asynchronous import (
     build_flat_model,
 )
 from geartrain.strategies.servers.asynchronous_strategy import AsyncServerStrategy
-from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
-from geartrain.training.core.strategy import OnLostWorker, Paper, Requirements, Roles
-from geartrain.training.core.strategy_options import Momentum, Positive
-from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.core.worker import FROZEN_ACCESS
-from geartrain.training.strategy_api import Batches, Context, Service, Stateful, StepResult, Task, Worker
-from geartrain.tuning.conformance.claims import Claims
 
 _KERNELS_PER_UPDATE = {"sgd": 1, "momentum": 2, "adam": 6, "amsgrad": 7}
 _MEMORY_PASSES_PER_UPDATE = {"sgd": 3, "momentum": 6, "adam": 17, "amsgrad": 20}

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.conformance.local_claims import LocalSGDClaims
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

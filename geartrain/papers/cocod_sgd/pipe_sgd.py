@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
+from geartrain.core.options.fields import Range, Size
+from geartrain.core.strategy import Paper
 from geartrain.strategies.compressed.preset import DDPPreset
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Range, Size
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.conformance.local_claims import LocalSGDClaims
+from geartrain.core.options.fields import Range
+from geartrain.core.strategy import Paper
 from geartrain.papers.shared.baselines import equals_baseline
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Range
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,6 +16,13 @@ from geartrain.comm.exchange.rounds import FlatChannel
 from geartrain.comm.gradients.grad_reduce import AsyncGradReducer
 from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.conformance.local_claims import LocalSGDClaims
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.core.gradients.buckets import Bucket, bucket_layouts, trainable_parameters
+from geartrain.core.options.fields import Count, Size
+from geartrain.core.strategy import Paper
+from geartrain.core.strategy_api import Context, GradientSyncHooks, NoOpHooks, StepHooks, TrainingLoop
 from geartrain.papers.daso.node_average import LeaderChannel, intra_node_collective_cost, rotate_node_leaders
 from geartrain.papers.daso.schedule import LossAdaptiveSyncSchedule
 from geartrain.papers.shared.baselines import equals_baseline
@@ -35,13 +42,6 @@ from geartrain.simulator.costs.terms import (
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.buckets import Bucket, bucket_layouts, trainable_parameters
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count, Size
-from geartrain.training.strategy_api import Context, GradientSyncHooks, NoOpHooks, StepHooks, TrainingLoop
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,11 +10,11 @@ from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.averaging.node_groups import group_ranks_by_node
 from geartrain.comm.exchange.rounds import FlatChannel
 from geartrain.comm.exchange_options import ExchangeOptions
+from geartrain.core.context import Context
+from geartrain.core.membership import Members
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.step_cost import Traffic
-from geartrain.training.core.context import Context
-from geartrain.training.core.membership import Members
 
 
 def rotate_node_leaders(nodes: Sequence[int], options: ExchangeOptions) -> list[list[int]]:

@@ -23,10 +23,10 @@ from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer
 from geartrain.comm.exchange.transfers import Transfer
 from geartrain.common.errors import IncompatibleComponents
+from geartrain.core.hooks import TaskLoop
+from geartrain.core.membership import Members
+from geartrain.core.strategy_api import Context, TrainingLoop
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
-from geartrain.training.core.hooks import TaskLoop
-from geartrain.training.core.membership import Members
-from geartrain.training.strategy_api import Context, TrainingLoop
 
 
 def in_two_halves(parts: ExchangeParts, strategy: object) -> ExchangeParts:

@@ -31,6 +31,11 @@ from typing import TYPE_CHECKING, Any
 
 from geartrain.comm.exchange_options import AggregatorOption, CodecOptions
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.core.options.fields import Count, Size
+from geartrain.core.strategy import OnResize, Paper, Requirements, TrainingEffect
 from geartrain.papers.dear.cost import (
     DeARBucketTimes,
     DeARExchange,
@@ -60,15 +65,10 @@ from geartrain.simulator.step_cost import sum_traffic_by_rank
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.strategy import OnResize, Paper, Requirements, TrainingEffect
-from geartrain.training.core.strategy_options import Count, Size
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.search_space import SearchSpace
 
 if TYPE_CHECKING:
     from geartrain.comm.exchange.parts import ExchangeParts
-    from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
+    from geartrain.core.strategy_api import Context, StepHooks, Task, TrainingLoop
 
 _MIN_TUNED_BUCKET_BYTES = 10**6
 _MAX_TUNED_BUCKET_BYTES = 10**8
@@ -165,7 +165,7 @@ class DeAR(CodecOptions, CheckpointingStrategy):
         return "own" if self.is_encoded else "equal"
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        from geartrain.training.checkpoint.resharding import reshard_exchange_state
+        from geartrain.checkpoint.resharding import reshard_exchange_state
 
         if self.is_encoded:
             return reshard_exchange_state(states, rank, num_workers)
@@ -176,9 +176,9 @@ class DeAR(CodecOptions, CheckpointingStrategy):
         return 1  # The first update, which creates the optimizer's state, runs in the second step.
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        from geartrain.core.strategy_api import NoOpHooks
         from geartrain.papers.dear.encoded import EncodedDeARHooks, EncodedDeARReducer
         from geartrain.papers.dear.reducer import DeARHooks, DeARReducer
-        from geartrain.training.strategy_api import NoOpHooks
 
         self._reject_checkpointing_in_attach()
         if ctx.num_workers == 1:
@@ -205,7 +205,7 @@ class DeAR(CodecOptions, CheckpointingStrategy):
         return DeARHooks(ctx, loop, reducer)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        from geartrain.training.core.optimizer_step import blocked_overlap_warnings
+        from geartrain.core.optim.optimizer_step import blocked_overlap_warnings
 
         return blocked_overlap_warnings(task, "the all-gathers do not overlap with forward")
 

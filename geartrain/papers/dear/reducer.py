@@ -23,11 +23,11 @@ from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
+from geartrain.core.hooks import TaskLoop
+from geartrain.core.strategy_api import Context, TrainingLoop
 from geartrain.papers.dear.cost import DeARExchange
 from geartrain.papers.dear.tuner import BayesianTuner
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
-from geartrain.training.core.hooks import TaskLoop
-from geartrain.training.strategy_api import Context, TrainingLoop
 
 
 def _native_reduce_scatter(shard: Tensor, flat: Tensor, group: dist.ProcessGroup) -> None:

@@ -1,5 +1,5 @@
 """The strategy with which `geartrain doctor --train` tests the family "overlapped"."""
 
-from geartrain.tuning.self_test import RegisteredFamily
+from geartrain.cli.doctor.self_test import RegisteredFamily
 
 FAMILY = RegisteredFamily(strategy="dear:bucket_size=64kB", after="data parallel")

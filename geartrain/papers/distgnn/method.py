@@ -12,6 +12,11 @@ import torch.distributed as dist
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.options.fields import Range
+from geartrain.core.strategy import Paper, Strategy, TrainingEffect
+from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
+from geartrain.core.task.evaluation import isolated_evaluation
 from geartrain.papers.distgnn.cache_blocking import BlockedSum
 from geartrain.papers.distgnn.model_check import check_model_can_be_partitioned
 from geartrain.papers.distgnn.partition import GraphPartition, Partitioner, partition_graph
@@ -27,11 +32,6 @@ from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.papers.shared.graph.task import GRAPH_TASKS, GraphTask
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.strategy import Paper, Strategy, TrainingEffect
-from geartrain.training.core.strategy_options import Range
-from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
-from geartrain.training.task.evaluation import isolated_evaluation
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _DEFAULT_DELAY = 5
 

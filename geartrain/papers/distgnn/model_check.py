@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.strategy_api import StrategyError, Task
 from geartrain.papers.shared.graph.data import NodeGraph, compute_gcn_degrees, select_rows
 from geartrain.papers.shared.graph.message_passing import LocalGraph, patch_layers_for_subgraph
 from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.papers.shared.graph.subgraph_check import find_subgraph_output_mismatch
-from geartrain.training.strategy_api import StrategyError, Task
 
 _LIKELY_CAUSE = (
     "its outputs change when the graph is partitioned. It pools or normalizes over nodes, or has a layer that computes "

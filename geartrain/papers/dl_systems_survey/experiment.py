@@ -12,6 +12,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.task.definition import Task
 from geartrain.papers.dl_systems_survey.train_many import train_many
 from geartrain.papers.shared.checks import claimed, gain, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, TodayComparison
@@ -27,7 +28,6 @@ from geartrain.simulator.cluster.spec import Host, LinkSpec, NodeGroup, Star
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.runs.arguments import resolve_cluster
-from geartrain.training.task.definition import Task
 
 # Hydra's example trains twelve models, with 8 or 16 sequences of 512 tokens per step.
 NUM_MODELS = 12

@@ -11,21 +11,21 @@ from statistics import median
 from typing import Any, Literal, cast
 
 from geartrain.common.errors import NonFiniteLossError
-from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import (
+from geartrain.core.context import Context
+from geartrain.core.control_plane import (
     REQUEST_LOG_NAME,
     ControlPlane,
     CoordinationLog,
     CoordinationMessage,
     SubgroupControlPlane,
 )
-from geartrain.training.core.sharded_replicas import replica_context
-from geartrain.training.core.worker import Worker
-from geartrain.training.requests import LeftLoop, RequestAnswer, StepOverdue, StepRequest
-from geartrain.training.trace.incremental_logs import LogSegment, LogSegmenter
-from geartrain.training.trace.rank_log import RankLog, StepLogEntry
-from geartrain.training.trace.trace_limit import MAX_TRACE_ENTRIES
-from geartrain.training.trainer import Trainer, WorkerResult
+from geartrain.core.requests import LeftLoop, RequestAnswer, StepOverdue, StepRequest
+from geartrain.core.sharded_replicas import replica_context
+from geartrain.core.trace.incremental_logs import LogSegment, LogSegmenter
+from geartrain.core.trace.rank_log import RankLog, StepLogEntry
+from geartrain.core.trace.trace_limit import MAX_TRACE_ENTRIES
+from geartrain.core.worker import Worker
+from geartrain.trainer.loop.trainer import Trainer, WorkerResult
 
 
 @dataclass(frozen=True)

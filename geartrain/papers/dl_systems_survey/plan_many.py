@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from geartrain.auto.layout_search.predictor import ProgressFn
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.number_format import format_duration
@@ -13,6 +14,7 @@ from geartrain.common.options import Option, join_options
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.common.terminal_text import wrap_text
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.papers.dl_systems_survey.job_schedule import (
     ScheduledTrial,
     longest_first_schedule,
@@ -28,12 +30,10 @@ from geartrain.planning.predictor import Predictor
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.search import search
 from geartrain.planning.types import Plan
-from geartrain.run.arguments import argument_type_error, require_int
-from geartrain.run.config import option_values, takes_fields_of
 from geartrain.simulator.progress_display import ProgressOption
 from geartrain.simulator.runs import arguments
-from geartrain.training.trace.run_files import pretty_json
-from geartrain.tuning.layout_search.predictor import ProgressFn
+from geartrain.trainer.run.arguments import argument_type_error, require_int
+from geartrain.trainer.run.config import option_values, takes_fields_of
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)

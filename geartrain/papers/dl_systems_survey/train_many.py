@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from geartrain.checkpoint.disks import shared_storage_error
+from geartrain.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, PreemptedError
 from geartrain.common.number_format import format_metrics
@@ -18,15 +20,27 @@ from geartrain.common.resource_limits import check_int_range
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.core.context import Context
+from geartrain.core.requests import PREEMPTED
+from geartrain.core.results.run_result import RunResult
 from geartrain.papers.dl_systems_survey.multi_model_trainer import (
     DivergedModel,
     MultiModelTrainer,
     TrainedModel,
     WorkRecord,
 )
-from geartrain.run.arguments import TaskLike, argument_type_error, require_int
-from geartrain.run.callbacks import RunCallbacks
-from geartrain.run.config import (
+from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.simulator.runs.backend import ClusterBackend, trace_if_needed
+from geartrain.simulator.runs.engines import EngineFactory, create_engines
+from geartrain.simulator.runs.run import Run
+from geartrain.trainer.loop.trainer import Trainer
+from geartrain.trainer.progress import open_progress_display
+from geartrain.trainer.run.arguments import TaskLike, argument_type_error, require_int
+from geartrain.trainer.run.callbacks import RunCallbacks
+from geartrain.trainer.run.config import (
     OPTION_SPECS,
     DistributionOptions,
     TrainConfig,
@@ -35,7 +49,7 @@ from geartrain.run.config import (
     option_values,
     takes_fields_of,
 )
-from geartrain.run.execute import (
+from geartrain.trainer.run.execute import (
     begin_output,
     initial_result,
     keep_model,
@@ -44,26 +58,12 @@ from geartrain.run.execute import (
     with_models,
     with_worker_result,
 )
-from geartrain.run.options import RunOptions, as_folder
-from geartrain.run.preparation import describe_run, prepare_training
-from geartrain.run.rank_agreement import check_same
-from geartrain.run.resume import describe_interruption
-from geartrain.run.startup import Startup
-from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
-from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.simulator.cluster.placement import Placement
-from geartrain.simulator.cluster.spec import Cluster
-from geartrain.simulator.runs.backend import ClusterBackend, trace_if_needed
-from geartrain.simulator.runs.engines import EngineFactory, create_engines
-from geartrain.simulator.runs.run import Run
-from geartrain.train import default_num_workers, open_training
-from geartrain.training.checkpoint.disks import shared_storage_error
-from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
-from geartrain.training.core.context import Context
-from geartrain.training.progress import open_progress_display
-from geartrain.training.requests import PREEMPTED
-from geartrain.training.results.run_result import RunResult
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.run.options import RunOptions, as_folder
+from geartrain.trainer.run.preparation import describe_run, prepare_training
+from geartrain.trainer.run.rank_agreement import check_same
+from geartrain.trainer.run.resume import describe_interruption
+from geartrain.trainer.run.startup import Startup
+from geartrain.trainer.train import default_num_workers, open_training
 
 _SCHEDULE_KEYS = ("worker", "phase", "group", "start_time", "end_time")
 

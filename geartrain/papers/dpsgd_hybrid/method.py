@@ -11,6 +11,25 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.averaging.node_groups import create_node_groups, group_ranks_by_node
+from geartrain.core.gradients.buckets import GradientBuckets, clear_unused_gradients, flatten_parameters
+from geartrain.core.gradients.task_backward import TaskBackward
+from geartrain.core.optim.hyperparameters import sgd_momentum
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import AccumulationOptions, Count
+from geartrain.core.strategy import Paper, Roles, Strategy
+from geartrain.core.strategy_api import (
+    Batches,
+    Context,
+    NoOpHooks,
+    Service,
+    Stateful,
+    StepHooks,
+    StepResult,
+    Task,
+    TrainingLoop,
+    Worker,
+)
+from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.asynchronous_server import GradientPushInterval, async_server_step_cost
 from geartrain.simulator.costs.model import CostModel
@@ -24,25 +43,6 @@ from geartrain.strategies.servers.asynchronous import (
     build_flat_model,
 )
 from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
-from geartrain.training.core.buckets import GradientBuckets, clear_unused_gradients, flatten_parameters
-from geartrain.training.core.hyperparameters import sgd_momentum
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Paper, Roles, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Count
-from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.core.worker import FROZEN_ACCESS
-from geartrain.training.strategy_api import (
-    Batches,
-    Context,
-    NoOpHooks,
-    Service,
-    Stateful,
-    StepHooks,
-    StepResult,
-    Task,
-    TrainingLoop,
-    Worker,
-)
 
 _SERVER_CONFIG = AsyncServerConfig(grads_per_update=1)
 

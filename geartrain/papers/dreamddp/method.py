@@ -13,6 +13,12 @@ from torch import Tensor, nn
 from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.exchange.rounds import FlatChannel
 from geartrain.common.compute_accounting import untimed
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.conformance.local_claims import LocalSGDClaims
+from geartrain.core.membership import Members
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper, Requirements
+from geartrain.core.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
 from geartrain.papers.dreamddp.layer_schedule import (
     Buckets,
     even_schedule,
@@ -30,12 +36,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
-from geartrain.training.core.membership import Members
-from geartrain.training.core.strategy import Paper, Requirements
-from geartrain.training.core.strategy_options import Count
-from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

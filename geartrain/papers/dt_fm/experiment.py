@@ -8,6 +8,7 @@ from statistics import fmean
 
 import numpy as np
 
+from geartrain.core.framework import FrameworkSpec
 from geartrain.papers.dt_fm.method import DTFM
 from geartrain.papers.shared.checks import claimed, gain, inconclusive, within
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
@@ -16,7 +17,6 @@ from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.framework import FrameworkSpec
 
 # The benchmark in the authors' code: 8 stages of 8 replicas, in float16, with micro-batches of one sequence.
 WORKLOAD = "gpt3-1.3b:attention=explicit"

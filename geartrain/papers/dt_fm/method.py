@@ -8,6 +8,17 @@ from typing import Literal
 
 import numpy as np
 
+from geartrain.auto.layout_search.base import PipelineLayoutSearch
+from geartrain.auto.layout_search.evaluator import (
+    LayoutEvaluator,
+    fit_with_fewest_microbatches,
+    fit_with_gradient_accumulation,
+)
+from geartrain.auto.layout_search.space import CandidateLayout
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.layout import schedule_accepts_microbatches
+from geartrain.core.strategy import Paper
 from geartrain.papers.dt_fm.genetic_search import (
     evolve_stage_assignment,
     initial_stage_assignments,
@@ -22,17 +33,6 @@ from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.simulator.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Paper
-from geartrain.training.layout import schedule_accepts_microbatches
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.layout_search.base import PipelineLayoutSearch
-from geartrain.tuning.layout_search.evaluator import (
-    LayoutEvaluator,
-    fit_with_fewest_microbatches,
-    fit_with_gradient_accumulation,
-)
-from geartrain.tuning.layout_search.space import CandidateLayout
-from geartrain.tuning.search_space import SearchSpace
 
 _MAX_PLACED_LAYOUTS = 2
 _MICROBATCHES_PER_STAGE = 8

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from geartrain.core.layout import BlockPlan
 from geartrain.simulator.graph.builder import build_step_graph
 from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.simulator.graph.nodes import GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
@@ -18,7 +19,6 @@ from geartrain.simulator.graph.partitioned_model import (
     RankLocalModelBlock,
 )
 from geartrain.simulator.graph.scheduler import OpTimeEstimator, simulate_step_time
-from geartrain.training.layout import BlockPlan
 
 
 class MarginalBlockCost(NamedTuple):

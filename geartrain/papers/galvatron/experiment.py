@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from geartrain.core.strategy import Strategy
 from geartrain.papers.galvatron.method import Galvatron
 from geartrain.papers.shared.checks import claimed, gain, inconclusive
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
@@ -13,7 +14,6 @@ from geartrain.papers.shared.layout_search import GIB, best_batch, titan_server
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Strategy
 
 # The sizes are those of the authors' profiles. BERT predicts tokens, so it needs GPT-2's head.
 _SIZE = "num_layers=32,hidden_size=1280,num_heads=16,dtype=fp32,attention=explicit"

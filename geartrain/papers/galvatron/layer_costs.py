@@ -9,6 +9,8 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from geartrain.auto.layout_search.evaluator import LayoutEvaluator
+from geartrain.core.layout import BlockPlan, exclude_axes
 from geartrain.papers.galvatron.block_cost import MarginalBlockCost, marginal_block_cost
 from geartrain.papers.galvatron.layer_parallelism import (
     LayerParallelism,
@@ -21,8 +23,6 @@ from geartrain.simulator.graph.partitioned_model import PartitionedModel, partit
 from geartrain.simulator.graph.scheduler import OpTimeEstimator
 from geartrain.strategies.model_parallel.layout.options import factorize_mesh_axis
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.layout import BlockPlan, exclude_axes
-from geartrain.tuning.layout_search.evaluator import LayoutEvaluator
 
 
 class LayerCostModel:

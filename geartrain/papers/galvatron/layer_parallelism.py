@@ -8,9 +8,9 @@ from statistics import mode
 from typing import Any
 
 from geartrain.common.module_patterns import format_module_pattern
+from geartrain.core.layout import ActivationCheckpoint, MeshAxes, exclude_axes
 from geartrain.strategies.model_parallel.layout.options import factorize_mesh_axis
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.layout import ActivationCheckpoint, MeshAxes, exclude_axes
 
 
 @dataclass(frozen=True)

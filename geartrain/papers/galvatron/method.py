@@ -7,18 +7,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from geartrain.auto.layout_search.base import PipelineLayoutSearch
+from geartrain.auto.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
+from geartrain.auto.layout_search.space import CandidateLayout
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.layout import schedule_accepts_microbatches
+from geartrain.core.strategy import Paper
 from geartrain.papers.galvatron.layer_costs import LayerCostModel
 from geartrain.papers.galvatron.per_layer_search import PerLayerSearch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.strategy import Paper
-from geartrain.training.layout import schedule_accepts_microbatches
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.layout_search.base import PipelineLayoutSearch
-from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
-from geartrain.tuning.layout_search.space import CandidateLayout
-from geartrain.tuning.search_space import SearchSpace
 
 _MAX_COUNTS_PER_DEGREE = 5
 """Number of micro-batch counts whose layers fit that are tried at each pipeline degree."""

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from geartrain.auto.layout_search.evaluator import with_microbatches
 from geartrain.papers.galvatron.layer_costs import LayerCostModel
 from geartrain.papers.galvatron.layer_parallelism import LayerParallelism, build_per_layer_strategy
 from geartrain.papers.shared.knapsack import PerLayerKnapsackSolver
 from geartrain.simulator.graph.builder import build_step_graph
 from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.tuning.layout_search.evaluator import with_microbatches
 
 _SWITCH_PENALTY = 0.01
 """Fraction of a layer's time charged for a change of plan, so that layers with equal plans stay together."""

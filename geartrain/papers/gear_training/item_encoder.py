@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.common.tensor_trees import map_tensors
+from geartrain.core.task.dry_run import is_batch_norm
+from geartrain.core.task.evaluation import isolated_evaluation
 from geartrain.papers.gear_training.padding import PaddingSide, ignores_padding, trim_padding
-from geartrain.training.task.dry_run import is_batch_norm
-from geartrain.training.task.evaluation import isolated_evaluation
 
 Inputs = Tensor | Mapping[str, Any] | Sequence[str]
 

@@ -18,6 +18,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.core.gradients.loss_scaler import LossScaler
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import Range
+from geartrain.core.stateful import Stateful
+from geartrain.core.strategy import Paper, Roles
+from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
 from geartrain.papers.gear_training import planning
 from geartrain.papers.gear_training.cost import MultiratePipelineCost
 from geartrain.papers.gear_training.schedule import MultiratePipelineSchedule
@@ -35,13 +42,6 @@ from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost,
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, format_split_points
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.loss_scaler import LossScaler
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.stateful import Stateful
-from geartrain.training.core.strategy import Paper, Roles
-from geartrain.training.core.strategy_options import Range
-from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
-from geartrain.tuning.conformance.claims import Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,10 +15,10 @@ from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
 from geartrain.common.resource_limits import check_int_range
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.gear_training.pretrained_encoder import encoding_size, load_frozen_encodings, load_text_encoder
 from geartrain.papers.gear_training.task import ItemEncoderTask
 from geartrain.tasks.debian_packages import DEBIAN_PACKAGES_FILE
-from geartrain.training.task.rng import fork_rng
 
 _WIDTH = 64
 _NUM_CONVOLUTIONS = 3

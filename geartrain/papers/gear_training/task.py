@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import TaskError, UnknownNameError
+from geartrain.core.model.side_effects import override_attributes
+from geartrain.core.task.definition import Task
+from geartrain.core.task.kind import TaskKind
 from geartrain.papers.gear_training.item_encoder import chunk_size_of, find_item_ids
 from geartrain.papers.gear_training.workload import trace_item_task
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.side_effects import override_attributes
-from geartrain.training.task.definition import Task
-from geartrain.training.task.kind import TaskKind
 
 ITEM_ENCODER_TASKS = TaskKind(
     description="a task with an item encoder",

@@ -15,15 +15,15 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from geartrain.common.errors import UntraceableTaskError
 from geartrain.common.usercode.stack_frames import as_user_error
+from geartrain.core.model.side_effects import override_attributes
+from geartrain.core.task.definition import Task
+from geartrain.core.task.evaluation import isolated_evaluation
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.gear_training.item_encoder import chunk_size_of, find_item_ids
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.simulator.models.tracing.tracer import task_workload, trace_step
 from geartrain.simulator.models.workload_cache import cached_if_registered
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.side_effects import override_attributes
-from geartrain.training.task.definition import Task
-from geartrain.training.task.evaluation import isolated_evaluation
-from geartrain.training.task.rng import fork_rng
 
 FindEncoderFn = Callable[[nn.Module], nn.Module]
 

@@ -8,6 +8,7 @@ from statistics import fmean
 
 import torch
 
+from geartrain.core.trace.time_breakdown import StepBreakdown
 from geartrain.papers.gnn_characterization.method import NeighborSampling
 from geartrain.papers.shared.checks import claimed, gain, inconclusive, within
 from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, ResultTable
@@ -16,7 +17,6 @@ from geartrain.papers.shared.graph_tasks import package_graph, simulate_graph_st
 from geartrain.papers.shared.lab import Lab
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.cluster import parse_cluster
-from geartrain.training.trace.time_breakdown import StepBreakdown
 
 T4_SERVER_TOML = """
 name = "t4-server"

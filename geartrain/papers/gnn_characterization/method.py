@@ -15,6 +15,10 @@ from torch import Tensor, nn
 from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import host_device_copy_cost, host_memory_copy_cost
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.options.fields import Range
+from geartrain.core.strategy import Paper, Strategy
+from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
 from geartrain.papers.gnn_characterization.sampler import NeighborSampler
 from geartrain.papers.shared.graph.batches import GraphBatches, NodeBatch
 from geartrain.papers.shared.graph.data import NodeGraph, compute_gcn_degrees, select_rows
@@ -25,10 +29,6 @@ from geartrain.simulator.capture.op_cost import stored_bytes
 from geartrain.simulator.compute.host_work import host_graph_sampling_cost
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.strategy import Paper, Strategy
-from geartrain.training.core.strategy_options import Range
-from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker, Worker
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _UNSUPPORTED_OPTIONS = "a layer has options or hooks that change its aggregation, such as a reversed flow"
 

@@ -11,15 +11,15 @@ from torch import Tensor
 from geartrain.comm.averaging.mixing import Mixing
 from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.options.fields import Count, Proportion
+from geartrain.core.strategy import Paper, Requirements
+from geartrain.core.strategy_api import Context
 from geartrain.papers.gossipfl.peer_selection import PeerSelector
 from geartrain.simulator.costs.dpsgd import DPSGDCostModel
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.decentralized.dpsgd import DPSGD, MixingSchedule
-from geartrain.training.core.strategy import Paper, Requirements
-from geartrain.training.core.strategy_options import Count, Proportion
-from geartrain.training.strategy_api import Context
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)

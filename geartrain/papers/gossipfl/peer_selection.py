@@ -23,9 +23,9 @@ from torch import Tensor
 
 from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.common.torch_compat import all_gather_single
+from geartrain.core.context import Context
 from geartrain.simulator.cluster.round_robin import RankPairs as RankPairs
 from geartrain.simulator.cluster.round_robin import round_robin_pairs
-from geartrain.training.core.context import Context
 
 ExchangeTimeMatrix = np.ndarray[Any, np.dtype[np.float64]]
 WorkerPairMask = np.ndarray[Any, np.dtype[np.bool_]]

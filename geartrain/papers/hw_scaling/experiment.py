@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
+from geartrain.core.framework import FrameworkSpec
 from geartrain.papers.shared.checks import agreement, claimed, gain, needs_hardware, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -17,7 +18,6 @@ from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.framework import FrameworkSpec
 
 WORKLOAD = "llama2-7b"
 SEQUENCES_PER_GPU = 2

@@ -14,6 +14,10 @@ from numpy.typing import NDArray
 from geartrain.common.compute_accounting import add_simulated_op_time
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
+from geartrain.core.options.fields import Count, Range, RankCount
+from geartrain.core.shares import shard_range
+from geartrain.core.strategy import Paper, Roles, TrainingEffect
+from geartrain.core.strategy_api import Context, Task, Worker
 from geartrain.papers.shared.sparse_linear.strategy import SparseLinearStrategy
 from geartrain.papers.shared.sparse_linear.task import SparseLinearProblem, SparseLinearTask
 from geartrain.papers.shared.sparse_linear.worker import (
@@ -29,10 +33,6 @@ from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import Placement
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.strategy import Paper, Roles, TrainingEffect
-from geartrain.training.core.strategy_options import Count, Range, RankCount
-from geartrain.training.shares import shard_range
-from geartrain.training.strategy_api import Context, Task, Worker
 
 _UNROLL_CANDIDATES = tuple(2**exponent for exponent in range(11))
 

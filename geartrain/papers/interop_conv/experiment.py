@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from geartrain.core.task.definition import Task
 from geartrain.papers.interop_conv.operator_analysis import analyze_operators
 from geartrain.papers.shared.checks import claimed, gain, needs_hardware, needs_software, within
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, against_today
@@ -16,7 +17,6 @@ from geartrain.papers.shared.setups import changed_cluster
 from geartrain.reports.charts import ChartAxis
 from geartrain.tasks.models.alexnet import alexnet
 from geartrain.tasks.models.googlenet import Inception, googlenet
-from geartrain.training.task.definition import Task
 
 GPU = "p100-sxm2"  # our oldest data-center GPU; the paper's is a K40, as we recall
 STREAMS = 4

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, fx
 
 from geartrain.common.tensor_trees import tensors_in
+from geartrain.core.context import Context, Queue
 from geartrain.papers.interop_conv.kernel_scheduling import ScheduledKernel
 from geartrain.papers.interop_conv.operator_graph import OperatorGraph
-from geartrain.training.core.context import Context, Queue
 
 
 class GraphExecution:

@@ -9,14 +9,14 @@ from typing import Annotated
 import torch
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.options.fields import AccumulationOptions, Range
+from geartrain.core.strategy import Paper, Requirements, Strategy, check_supports_meta
+from geartrain.core.strategy_api import Context, Task, Worker
 from geartrain.papers.interop_conv.multi_stream_loss import MultiStreamLoss
 from geartrain.papers.interop_conv.step_capture import verify_replay_matches_eager
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.strategy import Paper, Requirements, Strategy, check_supports_meta
-from geartrain.training.core.strategy_options import AccumulationOptions, Range
-from geartrain.training.strategy_api import Context, Task, Worker
 
 
 @dataclass(frozen=True, kw_only=True)

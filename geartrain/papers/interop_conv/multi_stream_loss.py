@@ -11,6 +11,9 @@ from torch import Tensor, nn
 from geartrain.common.cache import LRUCache
 from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.op_cost import OpCost
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.strategy_api import Batch, Context, Task
+from geartrain.core.task.definition import LossOutput
 from geartrain.papers.interop_conv.graph_runners import (
     CudaStreamGraphRunner,
     GraphExecution,
@@ -26,9 +29,6 @@ from geartrain.papers.interop_conv.kernel_scheduling import (
 from geartrain.papers.interop_conv.operator_graph import OperatorGraph
 from geartrain.papers.interop_conv.step_capture import batch_shape_signature, record_training_step
 from geartrain.simulator.capture.current_device import simulated_device
-from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.strategy_api import Batch, Context, Task
-from geartrain.training.task.definition import LossOutput
 
 _MAX_CACHED_BATCH_SHAPES = 16
 

@@ -9,17 +9,17 @@ from torch import Tensor, nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat.introspection import has_backward_hooks
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.strategy_api import Batch, Task
+from geartrain.core.task.definition import loss_closure_and_globals
+from geartrain.core.task.loss_group import call_in_loss_group
+from geartrain.core.task.rng import fork_rng, peek_random_numbers
 from geartrain.papers.interop_conv.graph_runners import GraphExecution
 from geartrain.papers.interop_conv.operator_graph import (
     OperatorGraph,
     dynamic_graph_error,
     record_operators,
 )
-from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.strategy_api import Batch, Task
-from geartrain.training.task.definition import loss_closure_and_globals
-from geartrain.training.task.loss_group import call_in_loss_group
-from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 _NUM_TRIAL_SAMPLES = 4
 

@@ -8,17 +8,17 @@ from dataclasses import dataclass, replace
 import torch
 
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.conformance.local_claims import LocalSGDClaims
+from geartrain.core.options.fields import Count, Positive
+from geartrain.core.strategy import Paper, Requirements
+from geartrain.core.strategy_api import Context, StepHooks, Task, TrainingLoop
 from geartrain.papers.kaldi_ng_sgd.natural_gradient import (
     ModelPreconditioner,
     NaturalGradientOptions,
 )
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
-from geartrain.training.core.strategy import Paper, Requirements
-from geartrain.training.core.strategy_options import Count, Positive
-from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.local_claims import LocalSGDClaims
 
 
 @dataclass(frozen=True, kw_only=True)

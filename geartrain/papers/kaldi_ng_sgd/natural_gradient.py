@@ -32,7 +32,7 @@ from torch.optim import Optimizer
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.modules import is_view
-from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
+from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper
 
 # Lower bounds on d and rho. The second is relative to the largest s.
 _EIGENVALUE_ABSOLUTE_FLOOR = 1e-10

@@ -14,17 +14,17 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import Proportion
+from geartrain.core.shares import shard_range
+from geartrain.core.strategy import Paper, Requirements, Strategy, TrainingEffect
+from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
 from geartrain.papers.manycore_snn.network import SpikingNetwork
 from geartrain.papers.manycore_snn.spike_exchange import SparseSpikes, SpikeExchange
 from geartrain.papers.manycore_snn.task import SPIKING_TASKS
 from geartrain.simulator.descriptions import describes
-from geartrain.training.core.optimizer_scope import OptimizerScope
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Paper, Requirements, Strategy, TrainingEffect
-from geartrain.training.core.strategy_options import Proportion
-from geartrain.training.shares import shard_range
-from geartrain.training.strategy_api import Batches, Context, StepResult, Task, Worker
-from geartrain.tuning.conformance.claims import Claims
 
 # As in the authors' accuracy runs.
 _INITIAL_GRAD_THRESHOLD = -100.0

@@ -13,12 +13,12 @@ from torch.utils.data import TensorDataset
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.resource_limits import check_int_range
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.definition import Task
+from geartrain.core.task.kind import TaskKind
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.manycore_snn.network import LIFNeuron, SpikingNetwork
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.definition import Task
-from geartrain.training.task.kind import TaskKind
-from geartrain.training.task.rng import fork_rng
 
 SPIKING_TASKS = TaskKind(
     description="a spiking task",

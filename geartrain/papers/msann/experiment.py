@@ -12,13 +12,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from geartrain.core.task.definition import Task
 from geartrain.papers.msann.method import MsANN
 from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.findings import Findings, LinePlot, against_today
 from geartrain.papers.shared.lab import Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.reports.charts import ChartAxis
-from geartrain.training.task.definition import Task
 
 # From the authors' code.
 LAYER_SIZES = (1024, 256, 128, 256, 1024)

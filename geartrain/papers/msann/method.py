@@ -16,19 +16,19 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.modules import has_gradient_hooks
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.gradients.backward import first_element
+from geartrain.core.gradients.buckets import find_nonfinite_flag_param
+from geartrain.core.initial_sync import check_same_weights
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.optim.shardability import check_optimizer_shardable
+from geartrain.core.options.fields import Count, Range
+from geartrain.core.strategy import Paper, Requirements, Strategy
+from geartrain.core.strategy_api import Batches, Context, StepResult, Task, TaskWorker, Worker
 from geartrain.papers.msann.multiresolution_weight import MultiResolutionWeight, ProlongationKind
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.backward import first_element
-from geartrain.training.core.buckets import find_nonfinite_flag_param
-from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.core.strategy import Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Range
-from geartrain.training.strategy_api import Batches, Context, StepResult, Task, TaskWorker, Worker
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 
 @dataclass(frozen=True, kw_only=True)

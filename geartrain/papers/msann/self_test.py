@@ -1,5 +1,5 @@
 """The strategy with which `geartrain doctor --train` tests the family "submodel"."""
 
-from geartrain.tuning.self_test import RegisteredFamily
+from geartrain.cli.doctor.self_test import RegisteredFamily
 
 FAMILY = RegisteredFamily(strategy="msann:depth=0", after="servers")

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.training.strategy_api import Batch, Stateful, StrategyError, Task
-from geartrain.training.task.loss import BatchLoss
-from geartrain.training.task.rng import fork_rng
+from geartrain.core.strategy_api import Batch, Stateful, StrategyError, Task
+from geartrain.core.task.loss import BatchLoss
+from geartrain.core.task.rng import fork_rng
 
 
 class ModelContrastiveLoss(Stateful):

@@ -18,7 +18,7 @@ from torch import Tensor
 from geartrain.comm.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.op_cost import host_device_copy_cost
-from geartrain.training.strategy_api import Context, Stateful
+from geartrain.core.strategy_api import Context, Stateful
 
 _NO_OWNER = -1
 """Marks an element that was never trained, so that every worker still has its initial value."""

@@ -15,6 +15,15 @@ from geartrain.common.compute_accounting import trace_forward, untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.torch_compat.modules import has_gradient_hooks
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.gradients.buckets import find_nonfinite_flag_param
+from geartrain.core.gradients.task_backward import TaskBackward
+from geartrain.core.initial_sync import check_same_weights
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import Count, Positive, Range
+from geartrain.core.strategy import Paper, Requirements, Roles, Strategy
+from geartrain.core.strategy_api import Batches, Context, Stateful, StepResult, Task, Worker
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.msfusion.contrastive_loss import ModelContrastiveLoss, loss_and_final_features
 from geartrain.papers.msfusion.exchange import OverlapExchange
 from geartrain.papers.msfusion.neuron_windows import RollingNeuronWindows
@@ -24,15 +33,6 @@ from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.buckets import find_nonfinite_flag_param
-from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
-from geartrain.training.core.strategy_options import Count, Positive, Range
-from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.strategy_api import Batches, Context, Stateful, StepResult, Task, Worker
-from geartrain.training.task.rng import fork_rng
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _NUM_BATCH_NORM_CALIBRATION_BATCHES = 8
 

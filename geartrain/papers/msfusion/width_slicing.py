@@ -14,14 +14,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.model.analysis.tp_analysis import is_linear, output_dim
+from geartrain.core.model.side_effects import preserved_buffers
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.msfusion.channel_tracer import (
     FIXED_CHANNEL_ID,
     ChannelTracer,
     TensorDim,
 )
-from geartrain.training.analysis.tp_analysis import is_linear, output_dim
-from geartrain.training.side_effects import preserved_buffers
-from geartrain.training.task.rng import fork_rng
 
 # Attributes in which modules commonly store a width or a number of heads. A narrower copy needs them changed too.
 _WIDTH_ATTRIBUTE = re.compile(

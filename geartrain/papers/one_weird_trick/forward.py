@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import map_tensors
 from geartrain.common.torch_compat.modules import intercept_module_calls
-from geartrain.training.layout import ShardedHead
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
-from geartrain.training.task.rng import fork_rng, peek_random_numbers
+from geartrain.core.layout import ShardedHead
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.loss import BatchLoss
+from geartrain.core.task.rng import fork_rng, peek_random_numbers
 
 _NUM_EXAMPLE_SAMPLES = 2
 

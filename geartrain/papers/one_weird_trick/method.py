@@ -10,6 +10,13 @@ import torch
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.layout import ActivationExchange, ParallelLayout, ShardedHead
+from geartrain.core.optim.shardability import check_optimizer_shardable
+from geartrain.core.options.fields import Positive
+from geartrain.core.strategy import Paper, Strategy, TrainingEffect
+from geartrain.core.strategy_api import Batches, Context, Service, StepResult, Task, Worker
 from geartrain.papers.one_weird_trick.forward import (
     find_final_linear_layers,
     verify_head_can_be_sharded,
@@ -29,13 +36,6 @@ from geartrain.simulator.timing_only.step_graph_replay import StepGraphReplayWor
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.core.strategy import Paper, Strategy, TrainingEffect
-from geartrain.training.core.strategy_options import Positive
-from geartrain.training.layout import ActivationExchange, ParallelLayout, ShardedHead
-from geartrain.training.strategy_api import Batches, Context, Service, StepResult, Task, Worker
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.search_space import SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,15 +13,15 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, run_backward
+from geartrain.core.gradients.backward import weighted_backward
+from geartrain.core.layout import MeshAxes, ParallelLayout
+from geartrain.core.strategy_api import Batch, Context, Task
 from geartrain.papers.one_weird_trick.forward import BackboneHeadForward
 from geartrain.strategies.model_parallel.execution.worker import ParallelWorker
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import ModuleSplit, draw_seed
 from geartrain.strategies.model_parallel.layer_sharding.planner import SplitPlan
 from geartrain.strategies.model_parallel.layer_sharding.tensor_parallel import local_linear, shard_output_features
-from geartrain.training.core.backward import weighted_backward
-from geartrain.training.layout import MeshAxes, ParallelLayout
-from geartrain.training.strategy_api import Batch, Context, Task
 
 _WaitForTensor = Callable[[], Tensor]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from geartrain.core.shares import candidate_batch_sizes
 from geartrain.papers.osdp.method import OSDP
 from geartrain.papers.shared.checks import claimed, gain
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
@@ -12,7 +13,6 @@ from geartrain.papers.shared.layout_search import GIB, best_batch, titan_server
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.shares import candidate_batch_sizes
 
 WORKERS = 8
 FSDP_SLICES = 2

@@ -6,7 +6,14 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from geartrain.auto.layout_search.base import ShardingSearch
+from geartrain.auto.layout_search.evaluator import LayoutEvaluator, with_microbatches
 from geartrain.common.errors import InsufficientMemoryError
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.options.fields import Count
+from geartrain.core.shares import candidate_batch_sizes
+from geartrain.core.strategy import Paper
 from geartrain.papers.osdp.partial_replication import PartiallyReplicatedLayouts
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
@@ -14,13 +21,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count
-from geartrain.training.shares import candidate_batch_sizes
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.layout_search.base import ShardingSearch
-from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, with_microbatches
-from geartrain.tuning.search_space import SearchSpace
 
 _DEFAULT_WEIGHT_SLICES = 4
 

@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
+from geartrain.auto.layout_search.base import ShardingSearch
+from geartrain.auto.layout_search.evaluator import LayoutEvaluator, fit_with_fewest_microbatches
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper, Roles
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Paper, Roles
-from geartrain.training.core.strategy_options import Count
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.layout_search.base import ShardingSearch
-from geartrain.tuning.layout_search.evaluator import LayoutEvaluator, fit_with_fewest_microbatches
-from geartrain.tuning.search_space import SearchSpace
 
 PaROSharding = Literal["NNN", "NNI", "NII", "INI", "III", "NNG", "NIG", "NGG", "ING", "IIG", "IGG", "GNG", "GIG", "GGG"]
 """Sharding of parameters, gradients and optimizer state: N is none, I is intra-group and G is global."""

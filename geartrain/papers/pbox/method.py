@@ -7,18 +7,18 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.conformance.core_claims import SyncServerClaims
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.options.fields import RankCount, Size
+from geartrain.core.services import ServicePlacement
+from geartrain.core.strategy import Paper, Roles
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.strategies.servers.parameter_server import ParameterServer
 from geartrain.strategies.servers.partition import ServerPartition, rack_workers
 from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Paper, Roles
-from geartrain.training.core.strategy_options import RankCount, Size
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.conformance.core_claims import SyncServerClaims
-from geartrain.tuning.search_space import SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,14 +13,14 @@ from geartrain.comm.averaging import gossip_graphs
 from geartrain.comm.averaging.flat_tensors import FlatModel
 from geartrain.comm.averaging.replica_groups import float_buffers
 from geartrain.comm.codecs.base import at_least_fp32
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.options.fields import AccumulationOptions, Range
+from geartrain.core.strategy import Paper, Requirements, Strategy
+from geartrain.core.strategy_api import Context, NoOpHooks, StepHooks, StrategyError, TrainingLoop
 from geartrain.papers.pc_asgd.stale_models import MAX_DELAY, NeighborModel, StaleModelExchange
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.training.core.strategy import Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Range
-from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, StrategyError, TrainingLoop
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 _STEPS_TO_ADAPT_DELAY = 20
 """On a slow link, no worker waits for its neighbors until the delay has grown to its limit."""

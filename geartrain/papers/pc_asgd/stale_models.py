@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from geartrain.comm.averaging.gossip_group import GossipGroup, NeighborTransfer
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 MAX_DELAY = 16
 """Largest adaptive staleness of a neighbor's model, in steps (our choice). Beyond it, the worker waits."""

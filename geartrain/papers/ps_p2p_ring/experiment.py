@@ -9,6 +9,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.compare.compare import compare
 from geartrain.papers.ps_p2p_ring.task import LOCAL_BATCH, mlp_task
 from geartrain.papers.shared.checks import ClaimCheck, claimed, gain, needs_hardware, speedups
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
@@ -16,7 +17,6 @@ from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.models.tracing.tracer import task_workload
-from geartrain.tuning.compare.compare import compare
 
 SERVER = "one server"
 PEERS = "P2P"

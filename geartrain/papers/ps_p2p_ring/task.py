@@ -6,8 +6,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from geartrain.core.task.definition import Task
 from geartrain.tasks.classification_losses import classification_loss
-from geartrain.training.task.definition import Task
 
 LAYER_WIDTHS = (784, 512, 256, 128, 64, 10)
 LOCAL_BATCH = 100

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.checkpoint.resharding import reshard_exchange_state
 from geartrain.comm.averaging.flat_tensors import gradient_or_zeros
 from geartrain.comm.codecs.base import Codec, CodecState, Payload, pack_bytes, unpack_bytes
 from geartrain.comm.codecs.dense import Dense
@@ -20,16 +21,12 @@ from geartrain.comm.codecs.top_k import PerTensorTopKCodec
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.exchange.reducer import bucket_specs
 from geartrain.common.compute_accounting import cache_op_costs
-from geartrain.simulator.descriptions import describes
-from geartrain.strategies.compressed import top_k
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
-from geartrain.training.checkpoint.resharding import reshard_exchange_state
-from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
-from geartrain.training.core.hooks import TaskLoop
-from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Count, Proportion
-from geartrain.training.strategy_api import (
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.core.hooks import TaskLoop
+from geartrain.core.options.fields import AccumulationOptions, Count, Proportion
+from geartrain.core.strategy import Paper, Requirements, Roles, Strategy
+from geartrain.core.strategy_api import (
     BucketExchange,
     Context,
     GradientSyncHooks,
@@ -40,7 +37,10 @@ from geartrain.training.strategy_api import (
     Worker,
     bucketed_hooks,
 )
-from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.simulator.descriptions import describes
+from geartrain.strategies.compressed import top_k
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
 
 _UNUSED_STATE = CodecState(torch.Generator(), torch.Generator())  # Top-k draws no random numbers.
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.core.strategy import Strategy
 from geartrain.strategies import STRATEGY_REGISTRY, parse
-from geartrain.training.core.strategy import Strategy
-from geartrain.tuning.conformance.claims import Equivalence
 
 
 def equals_baseline(special_case: Strategy, baseline: str, num_workers: int | None = None) -> list[Equivalence]:

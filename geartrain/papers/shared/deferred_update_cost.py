@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from geartrain.core.gradients.bucket_plan import group_consecutive_by_size
 from geartrain.simulator.compute.models import optimizer_step_op_cost
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.terms import ComputeModel, Placement, Workload
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER
-from geartrain.training.core.bucket_plan import group_consecutive_by_size
 
 
 def bucket_parameters_by_module(workload: Workload, threshold: int | None, count: int | None) -> list[list[int]]:

@@ -15,20 +15,20 @@ from typing import Any
 from torch import Tensor, nn
 
 from geartrain.common.errors import RunError
-from geartrain.papers.shared.parameter_order import ForwardParameterUseTracker, parameters_per_module
-from geartrain.training.core.backward import step_in_place
-from geartrain.training.core.bucket_plan import group_consecutive_by_size
-from geartrain.training.core.buckets import (
+from geartrain.core.context import Context
+from geartrain.core.gradients.backward import step_in_place
+from geartrain.core.gradients.bucket_plan import group_consecutive_by_size
+from geartrain.core.gradients.buckets import (
     Bucket,
     BucketLayout,
     GradientBuckets,
     is_gradient_unused,
     trainable_parameters,
 )
-from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import StepHooks, TaskLoop, TrainingLoop
-from geartrain.training.core.shardability import reject_lbfgs
-from geartrain.training.task.parameter_watch import strategy_writes
+from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop
+from geartrain.core.optim.shardability import reject_lbfgs
+from geartrain.core.task.parameter_watch import strategy_writes
+from geartrain.papers.shared.parameter_order import ForwardParameterUseTracker, parameters_per_module
 
 
 class DeferredUpdateReducer(ABC):

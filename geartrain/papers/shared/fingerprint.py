@@ -18,6 +18,13 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import RunError, StrategyError
+from geartrain.compare.compare import compare
+from geartrain.core.options.formatting import format_options
+from geartrain.core.results.run_result import RunResult
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
+from geartrain.core.task.definition import Task
+from geartrain.core.trace.step_times import WARMUP_STEPS
 from geartrain.papers.shared.setups import changed_cluster, with_state_on_device
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import step_times
@@ -26,13 +33,6 @@ from geartrain.simulator.prediction.analytical import estimate_step_cost
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.runs.arguments import resolve_workload
 from geartrain.strategies import parse
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import format_options
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.training.results.run_result import RunResult
-from geartrain.training.task.definition import Task
-from geartrain.training.trace.step_times import WARMUP_STEPS
-from geartrain.tuning.compare.compare import compare
 
 TOLERANCE = 1e-4
 """The relative difference that other processors and versions of PyTorch may cause."""

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from geartrain.common.number_format import format_workers
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.trace.time_breakdown import StepBreakdown, compute_run_time_breakdown
 from geartrain.papers.shared.graph.debian_packages import load_packages_graph
 from geartrain.papers.shared.lab import Lab
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.task.definition import Task
-from geartrain.training.trace.time_breakdown import StepBreakdown, compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 _SHORT_NUM_NODES = 500
 

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import Dataset, TensorDataset
 
+from geartrain.core.task.definition import Task
 from geartrain.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.tasks.fashion_mnist import FashionMNIST, load_split
 from geartrain.tasks.scheduled_task import ScheduledTask
-from geartrain.training.task.definition import Task
 
 MNIST_EPOCH = 60_000
 """The number of training images of MNIST, and of Fashion-MNIST."""

@@ -18,12 +18,15 @@ from typing import Literal, TypeVar
 
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.number_format import format_workers
+from geartrain.compare.parallel_map import parallel_map
+from geartrain.compare.single_run import execute_run
+from geartrain.compare.tuner import FAILED, TuningScore, tune_learning_rate
+from geartrain.core.results.run_result import RunResult
+from geartrain.core.shares import even_split_size
 from geartrain.papers.shared.fingerprint import option_values, run_values, shorten, strategy_fingerprint, task_values
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.papers.shared.setups import with_state_on_device
 from geartrain.planning.types import PlanRequest
-from geartrain.run.arguments import StrategyLike, TaskLike, resolve_strategy, resolve_task
-from geartrain.run.options import RunOptions
 from geartrain.simulator.cluster import Cluster, Placement
 from geartrain.simulator.cluster.overrides import NodeOverride
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
@@ -35,11 +38,8 @@ from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_cluster, resolve_workload
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
-from geartrain.training.results.run_result import RunResult
-from geartrain.training.shares import even_split_size
-from geartrain.tuning.compare.single_run import execute_run
-from geartrain.tuning.parallel_map import parallel_map
-from geartrain.tuning.tuner import FAILED, TuningScore, tune_learning_rate
+from geartrain.trainer.run.arguments import StrategyLike, TaskLike, resolve_strategy, resolve_task
+from geartrain.trainer.run.options import RunOptions
 
 _Value = TypeVar("_Value")
 

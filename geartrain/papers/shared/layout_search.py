@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
+from geartrain.core.strategy import Strategy
 from geartrain.papers.shared.lab import FullSizeJob
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
-from geartrain.training.core.strategy import Strategy
 
 GIB = 2**30
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from geartrain.common.errors import IncompatibleComponents
+from geartrain.core.options.fields import changed_options
+from geartrain.core.strategy import OnLostWorker
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import OnLostWorker
-from geartrain.training.core.strategy_options import changed_options
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,6 +9,9 @@ from statistics import fmean
 
 from geartrain.common.errors import RunError
 from geartrain.common.number_format import format_number
+from geartrain.compare.grid import MAX_STEPS_FACTOR
+from geartrain.compare.targets import end_of_schedule
+from geartrain.core.task.definition import Task
 from geartrain.papers.shared.checks import ClaimCheck, gain, parity, speedups
 from geartrain.papers.shared.findings import LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
@@ -17,9 +20,6 @@ from geartrain.reports.equal_time import is_tie
 from geartrain.simulator.runs.arguments import ClusterLike
 from geartrain.strategies import parse
 from geartrain.tasks.scheduled_task import ScheduledTask
-from geartrain.training.task.definition import Task
-from geartrain.tuning.compare.grid import MAX_STEPS_FACTOR
-from geartrain.tuning.compare.targets import end_of_schedule
 
 ACCURACY_MARGIN = 0.01
 RELATIVE_LOSS_MARGIN = 0.02

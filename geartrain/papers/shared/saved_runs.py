@@ -12,9 +12,9 @@ from filelock import FileLock
 from pydantic import BaseModel, ValidationError
 
 from geartrain.common.output_files import make_folder, write_files_into_folder
+from geartrain.core.results.run_result import RunResult
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.papers.shared.fingerprint import changed_values
-from geartrain.training.results.run_result import RunResult
-from geartrain.training.trace.run_files import pretty_json
 
 
 class _SavedRun(BaseModel):

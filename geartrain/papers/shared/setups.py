@@ -7,14 +7,14 @@ from typing import Any
 
 import tomlkit
 
+from geartrain.core.shares import even_split_size
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
 from geartrain.simulator.cluster import Cluster, load_cluster
 from geartrain.simulator.cluster.files import parse_cluster
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.training.shares import even_split_size
 
 
 def changed_cluster(preset: str, **changes: Any) -> Cluster:

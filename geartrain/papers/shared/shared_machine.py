@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 
 def several_machines_error(strategy: str, option: str, num_machines: int) -> StrategyError:

@@ -6,19 +6,19 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from geartrain.auto.layout_search.base import LayoutSearch
 from geartrain.common.errors import InsufficientMemoryError
+from geartrain.core.options.formatting import format_options
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import split_name_and_options, with_options
+from geartrain.core.task.definition import Task
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainingJob
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import search, tune_strategy_options
-from geartrain.run.arguments import StrategyLike, resolve_strategy
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.strategies import parse
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import format_options
-from geartrain.training.core.strategy_parser import split_name_and_options, with_options
-from geartrain.training.task.definition import Task
-from geartrain.tuning.layout_search.base import LayoutSearch
+from geartrain.trainer.run.arguments import StrategyLike, resolve_strategy
 
 
 @dataclass(frozen=True)

@@ -31,6 +31,11 @@ from itertools import permutations
 from typing import Literal
 
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper, Roles, Strategy
+from geartrain.core.strategy_api import Context, Task, Worker
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
@@ -61,11 +66,6 @@ from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
     one_f_one_b_schedule,
     parse_schedule,
 )
-from geartrain.training.core.strategy import Paper, Roles, Strategy
-from geartrain.training.core.strategy_options import Count
-from geartrain.training.strategy_api import Context, Task, Worker
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.search_space import SearchSpace
 
 SPPSchedule = Literal["list", "gpipe", "1f1b"]
 DeviceOrder = Literal["min_cut", "given"]

@@ -7,6 +7,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper, Roles, Strategy
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement, StageAssignment, StagePlan
 from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineClaims, UnevenPipelineStrategy
@@ -19,13 +23,9 @@ from geartrain.simulator.graph.sharded_classifier import classifier_linear_names
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, parse_schedule
-from geartrain.training.core.strategy import Paper, Roles, Strategy
-from geartrain.training.core.strategy_options import Count
-from geartrain.tuning.conformance.claims import Equivalence
-from geartrain.tuning.search_space import SearchSpace
 
 if TYPE_CHECKING:
-    from geartrain.training.strategy_api import Context, Task, Worker
+    from geartrain.core.strategy_api import Context, Task, Worker
 
 _MAX_EXHAUSTIVE_DENSE_WORKERS = 8  # beyond this, only powers of two are tried
 

@@ -20,16 +20,11 @@ from geartrain.comm.codecs.base import at_least_fp32
 from geartrain.comm.gradients.grad_reduce import make_grad_reducer
 from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_INT_OPTION
-from geartrain.simulator.costs import terms as cost_terms
-from geartrain.simulator.costs.model import CostModel
-from geartrain.simulator.costs.resolution import CostBasedChoice
-from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.simulator.descriptions import describes
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
-from geartrain.training.core.strategy import OnLostWorker, Paper, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Positive
-from geartrain.training.strategy_api import (
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.gradients.buckets import bucket_layouts, trainable_parameters
+from geartrain.core.options.fields import AccumulationOptions, Positive
+from geartrain.core.strategy import OnLostWorker, Paper, Strategy
+from geartrain.core.strategy_api import (
     Batch,
     Batches,
     BucketExchange,
@@ -40,7 +35,12 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
-from geartrain.tuning.conformance.claims import Claims, Equivalence
+from geartrain.simulator.costs import terms as cost_terms
+from geartrain.simulator.costs.model import CostModel
+from geartrain.simulator.costs.resolution import CostBasedChoice
+from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.simulator.descriptions import describes
+from geartrain.strategies.data_parallel.ddp import DDP
 
 _ALL_REDUCE_STRATEGY = DDP(overlap=False, bucket_size=None)
 

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import TensorDataset
 
-from geartrain.training.task.definition import Task
+from geartrain.core.task.definition import Task
 
 NUM_FEATURES = 20
 _NUM_TEST_SAMPLES = 10_000

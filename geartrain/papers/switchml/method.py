@@ -37,6 +37,22 @@ from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.gradients.grad_reduce import BlockingCollectiveGradReducer
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.core.gradients.buckets import bucket_layouts, trainable_parameters
+from geartrain.core.options.fields import AccumulationOptions, Count, Positive, Range, Size
+from geartrain.core.services import ServicePlacement
+from geartrain.core.strategy import Paper, Requirements, Roles, Strategy
+from geartrain.core.strategy_api import (
+    BucketExchange,
+    Context,
+    GradientSyncHooks,
+    Service,
+    StepHooks,
+    Task,
+    TrainingLoop,
+    Worker,
+)
 from geartrain.papers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.packets import HEADER_BYTES
@@ -50,22 +66,6 @@ from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Paper, Requirements, Roles, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Count, Positive, Range, Size
-from geartrain.training.strategy_api import (
-    BucketExchange,
-    Context,
-    GradientSyncHooks,
-    Service,
-    StepHooks,
-    Task,
-    TrainingLoop,
-    Worker,
-)
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 DEFAULT_PAYLOAD_BYTES = 1024
 """Payload bytes per packet if the cluster is unknown: the larger of the paper's two sizes."""

@@ -13,6 +13,10 @@ from numpy.typing import DTypeLike, NDArray
 
 from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
+from geartrain.core.options.fields import Count, Range
+from geartrain.core.shares import shard_range
+from geartrain.core.strategy import Paper, Requirements, TrainingEffect
+from geartrain.core.strategy_api import Batches, Context, Task, Worker
 from geartrain.papers.shared.shared_machine import SharedMachine
 from geartrain.papers.shared.sparse_linear.model import QUADRATIC_LOSSES
 from geartrain.papers.shared.sparse_linear.strategy import SparseLinearStrategy
@@ -24,10 +28,6 @@ from geartrain.papers.shared.sparse_linear.worker import (
     SparseLinearWorker,
 )
 from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, count_row_multiply_adds
-from geartrain.training.core.strategy import Paper, Requirements, TrainingEffect
-from geartrain.training.core.strategy_options import Count, Range
-from geartrain.training.shares import shard_range
-from geartrain.training.strategy_api import Batches, Context, Task, Worker
 
 _DEFAULT_PROJECTION_DIM = 8  # the paper uses 7 to 15
 _MAX_FULL_JACOBIAN_BYTES = 2**30

@@ -17,9 +17,9 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.nn import functional as F
 
 from geartrain.common.tensor_trees import map_tensors
+from geartrain.core.gradients.buckets import is_gradient_unused
+from geartrain.core.strategy_api import Context, StrategyError
 from geartrain.papers.universal_perf.cost import NUM_REQUEST_PARTS
-from geartrain.training.core.buckets import is_gradient_unused
-from geartrain.training.strategy_api import Context, StrategyError
 
 _DIRECT_READ_MESSAGE = (
     "the loss reads an embedding table's weight directly, but with table_wise only one rank has it.\n"

@@ -14,6 +14,9 @@ from typing import TYPE_CHECKING, Literal
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.strategy import Paper, Strategy
 from geartrain.papers.universal_perf.cost import TableWiseStepCost, embedding_table_specs
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import CostBasedChoice
@@ -21,12 +24,9 @@ from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost,
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.strategy import Paper, Strategy
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.search_space import SearchSpace
 
 if TYPE_CHECKING:
-    from geartrain.training.strategy_api import Context, Task, Worker
+    from geartrain.core.strategy_api import Context, Task, Worker
 
 _NO_TABLES_NOTE = "the model has no untied, trainable nn.EmbeddingBag, so table_wise is the same as ddp"
 
@@ -129,13 +129,13 @@ class TableWise(CostBasedChoice, Strategy):
         return replace(self, sharder="size", owners="+".join(str(owner) for owner in owners))
 
     def check_task(self, task: Task, num_workers: int) -> None:
+        from geartrain.core.task.meta_model import build_meta_model
         from geartrain.papers.universal_perf.worker import (
             check_task_supports_table_sharding,
             find_embedding_tables,
         )
         from geartrain.simulator.models.tracing.meta_device import copy_to_meta
         from geartrain.simulator.timing_only.task import TimingOnlyTask
-        from geartrain.training.task.meta_model import build_meta_model
 
         if isinstance(task, TimingOnlyTask):
             self.build_step_cost(task.workload, num_workers).check_optimizer_is_modeled()

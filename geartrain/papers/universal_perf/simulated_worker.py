@@ -8,13 +8,13 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 
 from geartrain.common.compute_accounting import add_simulated_op_time
+from geartrain.core.shares import shard_range
+from geartrain.core.strategy_api import Context, StrategyError, TaskWorker
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.worker import StepResult
 from geartrain.papers.universal_perf.cost import TableWiseStepCost
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.worker import StepResult
-from geartrain.training.shares import shard_range
-from geartrain.training.strategy_api import Context, StrategyError, TaskWorker
-from geartrain.training.task.batch import Batch, Batches
 
 
 class SimulatedTableWiseWorker(TaskWorker):

@@ -13,23 +13,23 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.comm.gradients.grad_reduce import make_grad_reducer
+from geartrain.core.gradients.buckets import bucket_layouts, trainable_parameters
+from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
+from geartrain.core.hooks import GradientSyncHooks
+from geartrain.core.initial_sync import check_same_digest
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.optim.shardability import check_optimizer_shardable
+from geartrain.core.strategy_api import Context, StrategyError, Task, TaskWorker, TrainingLoop
+from geartrain.core.task.batch import Batches
+from geartrain.core.task.deferred_init import DeferredInitModel
+from geartrain.core.task.lazy_storage import ParameterReplacer
+from geartrain.core.task.meta_model import build_meta_model
+from geartrain.core.worker import ParameterAccess, StepResult
 from geartrain.papers.universal_perf.cost import embedding_table_specs
 from geartrain.papers.universal_perf.lookup import RemoteEmbeddingBag, ShardedTableLookups
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.execution.full_model import FullModelGatherer
-from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
-from geartrain.training.core.hooks import GradientSyncHooks
-from geartrain.training.core.initial_sync import check_same_digest
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
-from geartrain.training.core.worker import ParameterAccess, StepResult
-from geartrain.training.strategy_api import Context, StrategyError, Task, TaskWorker, TrainingLoop
-from geartrain.training.task.batch import Batches
-from geartrain.training.task.deferred_init import DeferredInitModel
-from geartrain.training.task.lazy_storage import ParameterReplacer
-from geartrain.training.task.meta_model import build_meta_model
 
 
 def find_embedding_tables(model: nn.Module) -> dict[str, nn.EmbeddingBag]:

@@ -6,6 +6,7 @@ import json
 from importlib import resources
 from typing import Any
 
+from geartrain.auto.layout_search.space import LAYOUTS_BY_FRAMEWORK, CandidateLayout
 from geartrain.planning.emit.target import (
     HF_KEY_BY_MODEL_OPTION,
     LAUNCH_SCRIPT,
@@ -24,7 +25,6 @@ from geartrain.planning.settings import DEEPSPEED, TRANSFORMERS, with_fused_loss
 from geartrain.simulator.models.workload_options import resolve_workload_options, target_name
 from geartrain.simulator.workload.low_precision import BITSANDBYTES_QUANTIZERS
 from geartrain.simulator.workload.spec import Workload
-from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, CandidateLayout
 
 _LOADER_WORKERS_PER_GPU = 8
 _TORCH_DTYPE_NAMES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32"}

@@ -6,8 +6,10 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
+from geartrain.auto.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.core.framework import FrameworkSpec
 from geartrain.planning.emit.target import (
     HF_KEY_BY_MODEL_OPTION,
     LAUNCH_SCRIPT,
@@ -22,8 +24,6 @@ from geartrain.planning.rental_cost import JobEstimate
 from geartrain.simulator.graph.model_structure import analyze_structure
 from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 _FLAGS_BY_PRECISION: Mapping[str, dict[str, Any]] = {
     "bf16_mixed": {"bf16": True},

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
+from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.planning.emit.hf_trainer import ACCELERATE_TARGET, DEEPSPEED_TARGET
 from geartrain.planning.emit.megatron import MEGATRON_TARGET
 from geartrain.planning.emit.target import TargetFramework
@@ -15,7 +16,6 @@ from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.settings import TRAINER_FRAMEWORKS
 from geartrain.simulator.graph.framework_profiles import load_framework
-from geartrain.training.core.framework import EAGER, FrameworkSpec
 
 EMIT_TARGETS: Mapping[str, TargetFramework] = {
     "geartrain": GEARTRAIN_TARGET,

@@ -7,16 +7,16 @@ import textwrap
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
+from geartrain.auto.layout_search.space import CandidateLayout, LayoutSearchSpace
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.simulator.graph.model_structure import analyze_structure
 from geartrain.simulator.prediction.assumptions import describe_training_settings
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.options import PipelineOptions
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.tuning.layout_search.space import CandidateLayout, LayoutSearchSpace
 
 LAUNCH_SCRIPT = "train.sh"
 HF_KEY_BY_MODEL_OPTION = {

@@ -6,7 +6,9 @@ from dataclasses import replace
 from importlib import resources
 from itertools import accumulate, pairwise
 
+from geartrain.auto.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.framework import FrameworkSpec
 from geartrain.planning.emit.target import (
     LAUNCH_SCRIPT,
     TargetFramework,
@@ -19,8 +21,6 @@ from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 _MODEL_AND_FLAVOR_BY_PRESET = {
     **{f"llama3.2-{size.lower()}": ("llama3", size) for size in ("1B", "3B")},

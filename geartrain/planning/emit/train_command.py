@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from geartrain.auto.layout_search.space import LayoutSearchSpace
+from geartrain.core.framework import EAGER
+from geartrain.core.strategy_parser import replace_options
 from geartrain.planning.emit.target import (
     LAUNCH_SCRIPT,
     TargetFramework,
@@ -12,9 +15,6 @@ from geartrain.planning.emit.target import (
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.strategies.options import PrecisionOptions
-from geartrain.training.core.framework import EAGER
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.tuning.layout_search.space import LayoutSearchSpace
 
 _CONFIG_FILE = "train.toml"
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from geartrain.auto.layout_search.base import LayoutSearch
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.predict.what_if import with_cluster_value, with_scaled_links
 from geartrain.simulator.cluster.spec import Cluster
@@ -17,7 +18,6 @@ from geartrain.simulator.prediction.bottleneck_types import Bottleneck, Bottlene
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
-from geartrain.tuning.layout_search.base import LayoutSearch
 
 _MIN_REPORTED_TIME_SAVING = 0.005
 """Smallest fraction of the step time that an improvement must save to be reported."""

@@ -10,7 +10,12 @@ from itertools import combinations
 from operator import itemgetter
 from typing import Any
 
+from geartrain.auto.layout_search.candidate import fits_host_memory
+from geartrain.auto.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace, divisors
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.options.fields import option_types
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
 from geartrain.planning.predict.what_if import with_unlimited_nodes
 from geartrain.planning.settings import (
     DEEPSPEED,
@@ -34,11 +39,6 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.zero import ZeRO3
 from geartrain.strategies.options import OffloadOptions
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_options import option_types
-from geartrain.training.core.strategy_parser import replace_options
-from geartrain.tuning.layout_search.candidate import fits_host_memory
-from geartrain.tuning.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace, divisors
 
 _MAX_SUGGESTED_RANKS = 4096
 _MAX_SUGGESTED_MICROBATCHES = 1024

@@ -9,16 +9,16 @@ from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
+from geartrain.auto.layout_search.base import BatchSizeSearch, LayoutSearch
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
+from geartrain.core.strategy_parser import split_strategy_list
 from geartrain.planning.job import JobConfig
 from geartrain.planning.predict.prediction_list import Predictions, predict_all
 from geartrain.planning.predict.rescaling import rescale_to_measurement
 from geartrain.planning.settings import is_fine_tune, trainer_framework, with_settings
-from geartrain.run.arguments import StrategyLike, require_int
-from geartrain.run.config import takes_fields_of
 from geartrain.simulator.cluster import typical_cluster
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.prediction.run_spec import ChoosesRun, RunSpec
@@ -27,8 +27,8 @@ from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.run import expand_run_grid, to_run_specs
 from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config
 from geartrain.strategies.registry import FRAMEWORK_CONFIG_SUFFIXES
-from geartrain.training.core.strategy_parser import split_strategy_list
-from geartrain.tuning.layout_search.base import BatchSizeSearch, LayoutSearch
+from geartrain.trainer.run.arguments import StrategyLike, require_int
+from geartrain.trainer.run.config import takes_fields_of
 
 _DEFAULT_WORKER_COUNTS = (1, 2, 4, 8)
 _MAX_SHORT_SEQ_LEN = 1024

@@ -10,6 +10,7 @@ from typing import Any
 from geartrain.common.errors import GeartrainError
 from geartrain.common.parts import part_entry_points
 from geartrain.common.result import DisplayItem, Result, as_csv, render_result_page
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.planning.predict.bottleneck import explain_bottleneck
 from geartrain.planning.predict.memory_remedy import find_memory_remedies
 from geartrain.simulator.prediction.analytical import predict
@@ -18,7 +19,6 @@ from geartrain.simulator.prediction.prediction import Prediction, prediction_dis
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.strategies import parse_list
-from geartrain.training.trace.run_files import pretty_json
 
 JSON_FORMAT_VERSION = 1
 """Version of the `--json` output format."""

@@ -7,13 +7,13 @@ import io
 from collections.abc import Mapping
 from typing import Any
 
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.planning.sweep.figures import fastest_strategy_heatmap, sweep_line_charts
 from geartrain.planning.sweep.grid import StrategyCrossover, SweepGrid, SweepPoint
 from geartrain.reports.charts import stack_charts
 from geartrain.reports.renderer import FigureError
 from geartrain.reports.rendering import render_svg, warn_about_missing_figure
 from geartrain.simulator.prediction.prediction import Prediction
-from geartrain.training.trace.run_files import pretty_json
 
 FORMAT_VERSION = 1
 """Format version of sweep.json."""

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from geartrain.common.errors import GeartrainError
+from geartrain.core.options.formatting import format_options
+from geartrain.core.strategy_parser import with_options
 from geartrain.planning.predict.bottleneck import single_node_spec
 from geartrain.planning.predict.predict import PredictOptions, build_prediction_specs
 from geartrain.planning.predict.what_if import with_cluster_value
@@ -14,8 +16,6 @@ from geartrain.planning.sweep.axis import JOB_KEYS, STRATEGY_OPTION_PREFIX, Axis
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
-from geartrain.training.core.strategy_format import format_options
-from geartrain.training.core.strategy_parser import with_options
 
 SINGLE_NODE_LABEL = "one node"
 """Name of the single-node baseline in tables and charts."""

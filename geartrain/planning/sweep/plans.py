@@ -10,15 +10,15 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.result import DisplayItem, Paragraph, Result, render_result_page
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.planning import summary
 from geartrain.planning.plan import find_best_plan
 from geartrain.planning.plan_job import PlanJob
 from geartrain.planning.result import PlanResult
 from geartrain.planning.sweep.axis import JOB_KEYS, AxisValue, parse_sweep_axis
 from geartrain.planning.sweep.grid import job_fields_at
-from geartrain.run.config import takes_fields_of
 from geartrain.simulator.prediction.prediction import describe_fit
-from geartrain.training.trace.run_files import pretty_json
+from geartrain.trainer.run.config import takes_fields_of
 
 
 @dataclass(frozen=True, repr=False)

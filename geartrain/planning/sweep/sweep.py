@@ -10,14 +10,14 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.terminal_text import expand_plural_markers
+from geartrain.core.framework import FrameworkSpec
+from geartrain.core.options.fields import changed_options, option_types
 from geartrain.planning.predict.predict import PredictOptions, build_prediction_specs
 from geartrain.planning.predict.prediction_list import REGISTERED_ALTERNATIVES
 from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_sweep_axis
 from geartrain.planning.sweep.grid import job_at
 from geartrain.planning.sweep.result import Sweep
 from geartrain.planning.sweep.runner import run_sweep
-from geartrain.run.arguments import argument_type_error, resolve_task
-from geartrain.run.config import takes_fields_of
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.assumptions import describe_assumptions
 from geartrain.simulator.prediction.run_spec import RunSpec
@@ -25,8 +25,8 @@ from geartrain.simulator.prediction.simulated import simulate as predict_by_simu
 from geartrain.simulator.progress_display import make_progress
 from geartrain.simulator.runs import arguments
 from geartrain.simulator.runs.arguments import WorkloadLike
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.training.core.strategy_options import changed_options, option_types
+from geartrain.trainer.run.arguments import argument_type_error, resolve_task
+from geartrain.trainer.run.config import takes_fields_of
 
 DEFAULT_WORKERS = 8
 DEFAULT_STRATEGIES = ",".join(["ddp", "parameter_server", *REGISTERED_ALTERNATIVES])

@@ -11,18 +11,18 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from geartrain.runtime.launch.log_spill import LogSpill
-from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import (
+from geartrain.core.context import Context
+from geartrain.core.control_plane import (
     ControlPlane,
     CoordinationLog,
     CoordinationMessage,
     dump_value,
     load_value,
 )
-from geartrain.training.trace.incremental_logs import LogSegment, LogSegmenter
-from geartrain.training.trace.rank_log import RankLog
+from geartrain.core.trace.incremental_logs import LogSegment, LogSegmenter
+from geartrain.core.trace.rank_log import RankLog
+from geartrain.runtime.launch.log_spill import LogSpill
+from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 _NO_TIMEOUT = timedelta(days=365)
 _MAX_VALUE_BYTES = 2**22  # PyTorch's store refuses values of more than 8 MiB

@@ -28,6 +28,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.common.os_features import IS_POSIX, require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
+from geartrain.core.requests import PREEMPTED
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.child_processes import (
     ChildProcess,
     configure_child_interpreters,
@@ -57,17 +59,15 @@ from geartrain.runtime.launch.signals import SignalReceived, raise_on_signals, s
 from geartrain.runtime.launch.torch_settings import TorchSettings, requested_threads
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.launch.watchdog.watchdog import Watchdog
-from geartrain.training.requests import PREEMPTED
-from geartrain.training.trace.rank_log import RunRecord
 
 PRELOADED_MODULES = [
     "torch",
     "torch.distributed",
     *SLOW_IMPORTS,
     "geartrain.runtime.real.engine",
-    "geartrain.training.checkpoint.serialization",
+    "geartrain.checkpoint.serialization",
 ]
-PRELOADED_TRAINING_MODULES = ["geartrain.run.preloading"]
+PRELOADED_TRAINING_MODULES = ["geartrain.trainer.run.preloading"]
 """Modules preloaded for programs that train a task."""
 FORK_SERVER_MODULE = "geartrain.runtime.launch.fork_server"
 """Module that the fork server imports last, to freeze garbage collection and make its exit fast."""

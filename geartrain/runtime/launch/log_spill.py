@@ -14,8 +14,8 @@ from dataclasses import fields
 from operator import attrgetter
 from typing import Any
 
-from geartrain.training.trace.rank_log import BlockedInterval, CommOp, RankLog, Span, StepLogEntry
-from geartrain.training.trace.trace_limit import TRACE_END_SPAN
+from geartrain.core.trace.rank_log import BlockedInterval, CommOp, RankLog, Span, StepLogEntry
+from geartrain.core.trace.trace_limit import TRACE_END_SPAN
 
 _BATCH_ENTRIES = 64
 _LENGTH_BYTES = 8

@@ -35,8 +35,8 @@ from geartrain.common.data_pickler import DataPickler
 from geartrain.common.torch_compat.rank_view import GroupView, RankView
 from geartrain.common.usercode.loader import user_module_path
 from geartrain.common.usercode.stack_frames import is_user_file
+from geartrain.core.task.pickling import CloudpickleMixin
 from geartrain.runtime.launch.child_processes import ChildProcess, stop_processes
-from geartrain.training.task.pickling import CloudpickleMixin
 
 logger = logging.getLogger(__name__)
 

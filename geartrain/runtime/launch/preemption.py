@@ -1,7 +1,7 @@
 """Turns SIGTERM, SIGUSR1 or Ctrl-C into a request to the workers to save a checkpoint and exit.
 
 The signal may reach any of a job's processes. Under a supervisor, each only creates a marker file in the run folder.
-See `geartrain.training.requests` for the workers' side.
+See `geartrain.core.requests` for the workers' side.
 """
 
 from __future__ import annotations
@@ -16,6 +16,15 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.torch_compat import make_prefix_store
+from geartrain.core.control_plane import REQUEST_LOG_NAME
+from geartrain.core.requests import (
+    MIN_PATIENCE_SECONDS,
+    PREEMPTED,
+    LeftLoop,
+    RequestAnswer,
+    StepOverdue,
+    StepRequest,
+)
 from geartrain.runtime.launch.control_plane import append_coordination_message, coordination_log_prefix, read_messages
 from geartrain.runtime.launch.signals import (
     SignalReceived,
@@ -23,15 +32,6 @@ from geartrain.runtime.launch.signals import (
     preemption_signals,
     save_on_signals,
     saving_message,
-)
-from geartrain.training.core.control_plane import REQUEST_LOG_NAME
-from geartrain.training.requests import (
-    MIN_PATIENCE_SECONDS,
-    PREEMPTED,
-    LeftLoop,
-    RequestAnswer,
-    StepOverdue,
-    StepRequest,
 )
 
 logger = logging.getLogger(__name__)

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from geartrain.common.errors import DeadlockError, RankFailed, RunError
 from geartrain.common.usercode.exit_guard import describe_exit_status
+from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.runtime.launch.rank_process import (
     EARLY_EXIT_CODE,
     NOT_STARTED,
@@ -17,7 +18,6 @@ from geartrain.runtime.launch.rank_process import (
     RankFailure,
 )
 from geartrain.runtime.launch.watchdog.hang_diagnosis import HangDiagnosis
-from geartrain.training.trace.rank_log import RankLog, RunRecord
 
 _UNKNOWN_EXIT_CODE = 255
 """The exit code that `multiprocessing` reports for the children of a fork server that died."""

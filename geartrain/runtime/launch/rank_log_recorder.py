@@ -10,10 +10,10 @@ from dataclasses import replace
 from typing import Any, Literal, Protocol
 
 from geartrain.common.progress import progress_count
+from geartrain.core.deferred_read import DeferredRead
+from geartrain.core.trace.rank_log import BlockedInterval, OpKey, RankLog, StepLogEntry
 from geartrain.runtime.launch.cuda_timestamps import DeviceTimestamps
 from geartrain.runtime.launch.log_spill import LogSpill
-from geartrain.training.core.deferred_read import DeferredRead
-from geartrain.training.trace.rank_log import BlockedInterval, OpKey, RankLog, StepLogEntry
 
 
 class EngineHooks(Protocol):

@@ -33,6 +33,7 @@ import torch
 from geartrain.common.errors import GeartrainError, RunError, safe_str
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.common.logs import inherit_verbose_logging
+from geartrain.core.trace.rank_log import RankLog
 from geartrain.runtime.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.runtime.launch.module_settings import ModuleSettings, SettingsImporter
 from geartrain.runtime.launch.preemption import announce_preemption
@@ -40,7 +41,6 @@ from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.signals import save_signals
 from geartrain.runtime.launch.torch_settings import TorchSettings
 from geartrain.runtime.launch.watchdog.heartbeat import HeartbeatWriter
-from geartrain.training.trace.rank_log import RankLog
 
 logger = logging.getLogger(__name__)
 

@@ -18,13 +18,13 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.os_features import require_posix
 from geartrain.common.seeding import derive_seed
+from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
+from geartrain.core.datagrams import DatagramEndpoint
+from geartrain.core.trace.rank_log import Span
 from geartrain.runtime.launch.control_plane import RealControlPlane
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.logging_process_group import RecordingGroup
-from geartrain.training.core.context import BackgroundTask, Context, NodeSemaphore, Queue
-from geartrain.training.core.datagrams import DatagramEndpoint
-from geartrain.training.trace.rank_log import Span
 
 _CLOSE_SECONDS = 1.0  # Only a receive from any rank takes longer; nothing wakes that, not even at the exit.
 
@@ -218,7 +218,7 @@ class RealContext(Context):
             return self._rngs[purpose]
 
     def join_job(self, invite: str, timeout: float | None = None) -> None:
-        from geartrain.runtime.elastic.node import connect_node  # only elastic jobs need it
+        from geartrain.elastic.node import connect_node  # only elastic jobs need it
 
         require_posix("a node of an elastic job")
         self.elastic = connect_node(self, self.recorder, invite, timeout or DEFAULT_TIMEOUT)

@@ -22,11 +22,11 @@ from typing import Any
 import numpy as np
 
 from geartrain.common.os_features import IS_LINUX, has_netlink, require_posix
+from geartrain.core.datagrams import DatagramEndpoint, Packets
+from geartrain.core.trace.rank_log import CommOp
 from geartrain.runtime.launch.loopback import LOOPBACK_INTERFACE, ipv4_interfaces
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.udp import PacketSocket
-from geartrain.training.core.datagrams import DatagramEndpoint, Packets
-from geartrain.training.trace.rank_log import CommOp
 
 _SOCKET_BUFFER_BYTES = 32 << 20  # bytes asked for; chosen: jumbo packets of 32 workers, 64 each
 _FORCE_BUFFER_SIZE_OPTIONS = {

@@ -15,6 +15,10 @@ from torch.distributed.rendezvous import rendezvous
 from geartrain.common.devices import DeviceType
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
+from geartrain.core.context import Context
+from geartrain.core.requests import saves_on_preemption
+from geartrain.core.services import ServicePlacement, default_nodes, rank_roles
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.local_launcher import launch
 from geartrain.runtime.launch.loopback import patch_tcp_store
@@ -24,10 +28,6 @@ from geartrain.runtime.launch.torch_settings import TorchSettings, threads_per_r
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.in_process import run_in_process
 from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
-from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement, default_nodes, rank_roles
-from geartrain.training.requests import saves_on_preemption
-from geartrain.training.trace.rank_log import RunRecord
 
 
 class RealEngine:

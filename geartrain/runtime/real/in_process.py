@@ -15,6 +15,10 @@ import torch
 from geartrain.common.errors import GeartrainError, RankFailed, RunError
 from geartrain.common.torch_compat import make_local_store
 from geartrain.common.usercode.stack_frames import register_entry_point
+from geartrain.core.context import Context
+from geartrain.core.requests import saves_on_preemption
+from geartrain.core.task.rng import fork_rng
+from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
@@ -25,10 +29,6 @@ from geartrain.runtime.launch.rank_process import RankFailure
 from geartrain.runtime.launch.signals import SignalReceived, raise_on_signals
 from geartrain.runtime.launch.watchdog.rank_watchdog import RankWatchdog
 from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
-from geartrain.training.core.context import Context
-from geartrain.training.requests import saves_on_preemption
-from geartrain.training.task.rng import fork_rng
-from geartrain.training.trace.rank_log import RankLog, RunRecord
 
 
 def run_in_process(main: Callable[[Context], Any], layout: RankLayout) -> RunRecord:

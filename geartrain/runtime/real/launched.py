@@ -18,6 +18,11 @@ import torch.distributed as dist
 from geartrain.common.errors import GeartrainError, PreemptedError, RankFailed, RunError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat import make_prefix_store
+from geartrain.core.context import Context
+from geartrain.core.requests import saves_on_preemption
+from geartrain.core.services import ServicePlacement, rank_roles
+from geartrain.core.task.rng import fork_rng
+from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.runtime.launch.launch import LaunchedJob
 from geartrain.runtime.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.runtime.launch.preemption import save_when_signalled
@@ -26,11 +31,6 @@ from geartrain.runtime.launch.signals import SignalReceived
 from geartrain.runtime.launch.watchdog.rank_watchdog import RankWatchdog
 from geartrain.runtime.real.context import RealContext
 from geartrain.runtime.real.rank import RankLayout, open_rank, run_main
-from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement, rank_roles
-from geartrain.training.requests import saves_on_preemption
-from geartrain.training.task.rng import fork_rng
-from geartrain.training.trace.rank_log import RankLog, RunRecord
 
 _IDLE = "idle"
 

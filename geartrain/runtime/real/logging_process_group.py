@@ -43,9 +43,9 @@ from geartrain.common.torch_compat import (
     wrap_new_groups,
 )
 from geartrain.common.torch_compat.process_groups import coalesce_batches_of_forwarding_groups
+from geartrain.core.trace.rank_log import BlockedInterval, CommOp
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.gloo_traffic import estimate_gloo_traffic
-from geartrain.training.trace.rank_log import BlockedInterval, CommOp
 
 _UNUSED_TAG = 2**31 - 1
 

@@ -20,6 +20,8 @@ from geartrain.common.options import Option
 from geartrain.common.torch_compat import make_gloo_group, make_nccl_group, make_prefix_store
 from geartrain.common.torch_compat.object_collectives import serialize_objects_with
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
+from geartrain.core.context import Context
+from geartrain.core.task.rng import including_generator_of
 from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.cuda_timestamps import DeviceTimestamps
 from geartrain.runtime.launch.messages import decode_message, encode_message
@@ -33,8 +35,6 @@ from geartrain.runtime.real.logging_process_group import (
     make_rank_group,
 )
 from geartrain.runtime.real.script_context import use_script_context
-from geartrain.training.core.context import Context
-from geartrain.training.task.rng import including_generator_of
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,13 +22,13 @@ import torch.distributed as dist
 from geartrain.common.devices import default_device_type
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
+from geartrain.core.trace.rank_log import RankLog
 from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.runtime.launch.loopback import default_to_loopback
 from geartrain.runtime.launch.node_discovery import configure_network_interfaces, local_node_info, rendezvous_processes
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor
 from geartrain.runtime.real.context import RankConfig, RealContext
-from geartrain.training.trace.rank_log import RankLog
 
 logger = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.common.output_files import reserve_file_space
+from geartrain.core.context import NodeSemaphore
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-from geartrain.training.core.context import NodeSemaphore
 
 _SHM_DIR = Path("/dev/shm")
 _FILE_NAME_PREFIX = "geartrain-tensor-"

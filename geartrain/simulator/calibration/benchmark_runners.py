@@ -10,11 +10,11 @@ from typing import Any
 import torch.distributed as dist
 
 from geartrain.common.torch_compat.object_collectives import serialize_objects_with
+from geartrain.core.context import Context
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.engine import Engine
-from geartrain.training.core.context import Context
-from geartrain.training.trace.rank_log import RunRecord
 
 RankBenchmarkFn = Callable[[Context], Any]
 """A callable that runs on every rank."""

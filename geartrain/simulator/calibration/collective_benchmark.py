@@ -16,9 +16,9 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
+from geartrain.core.context import Context
 from geartrain.simulator.calibration.measurement_budget import MeasurementBudget, synchronize_rank_device
 from geartrain.simulator.cluster.measurements import CollectiveKind, CollectiveTime
-from geartrain.training.core.context import Context
 
 COLLECTIVE_KINDS: tuple[CollectiveKind, ...] = get_args(CollectiveKind)
 TINY_ALL_REDUCE_BYTES = 4

@@ -18,7 +18,7 @@ import time
 import torch
 import torch.distributed as dist
 
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 # for the probe matmul; chosen, as are the following
 _PROBE_MATMUL_ROWS = 384

@@ -17,9 +17,9 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
+from geartrain.core.context import Context
 from geartrain.simulator.calibration.measurement_budget import MeasurementBudget, MiB, synchronize_rank_device
 from geartrain.simulator.cluster.fields import DataType
-from geartrain.training.core.context import Context
 
 _DTYPES: dict[DataType, torch.dtype] = {
     "fp64": torch.float64,

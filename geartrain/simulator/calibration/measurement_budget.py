@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import torch
 
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 KiB = 2**10
 MiB = 2**20

@@ -23,6 +23,7 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.context import Context
 from geartrain.simulator.calibration.collective_benchmark import (
     CollectiveKindAndBytes,
     CollectiveTimings,
@@ -33,7 +34,6 @@ from geartrain.simulator.calibration.cpu_load import IdleNodeWaiter
 from geartrain.simulator.calibration.measurement_budget import KiB, MeasurementBudget, MiB
 from geartrain.simulator.cluster.measurements import CollectiveTime, CollectiveTimeCurve, NodeContention
 from geartrain.simulator.network.collective_fit import fit_collective_time_curve
-from geartrain.training.core.context import Context
 
 _NUM_REPETITIONS = 5  # chosen, as are the following
 _TIMEOUT_BUDGET_MULTIPLE = 100  # multiple of the time budget of one measurement

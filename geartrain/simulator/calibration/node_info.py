@@ -11,7 +11,7 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 
 @dataclass(frozen=True)

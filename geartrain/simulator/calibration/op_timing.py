@@ -15,12 +15,12 @@ from torch import nn
 from geartrain.common.errors import TaskError
 from geartrain.common.op_cost import OpCost
 from geartrain.common.os_features import IS_POSIX
+from geartrain.core.optim.shardability import reject_lbfgs
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
 from geartrain.simulator.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.simulator.compute.op_table import OpSignature, OpTimingEntry, TimingTable
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
-from geartrain.training.core.shardability import reject_lbfgs
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
 
 _WARMUP_STEPS = 2  # not timed: they fault in memory, select kernels and create optimizer state
 

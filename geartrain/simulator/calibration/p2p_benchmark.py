@@ -19,12 +19,12 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
+from geartrain.core.context import Context
 from geartrain.simulator.calibration.measurement_budget import (
     KiB,
     MeasurementBudget,
     synchronize_rank_device,
 )
-from geartrain.training.core.context import Context
 
 RankPair = tuple[int, int]
 """A (sender, receiver) pair of ranks."""

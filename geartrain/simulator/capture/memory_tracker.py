@@ -14,9 +14,9 @@ from typing import Any
 from torch import nn
 
 from geartrain.common.torch_compat import in_backward
+from geartrain.core.model.analysis.allocations import AllocationTracker
 from geartrain.simulator.workload.spec import LinearInBatchSize, PeakMemory, StepMemory
 from geartrain.simulator.workload.transforms import upper_envelope
-from geartrain.training.analysis.allocations import AllocationTracker
 
 
 def fit_step_memory(

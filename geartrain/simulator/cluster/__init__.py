@@ -1,5 +1,6 @@
 """Cluster descriptions: nodes, devices, links, routes and the placement of ranks."""
 
+from geartrain.core.services import SWITCH_NODE_INDEX, ServicePlacement
 from geartrain.simulator.cluster.device import Device, load_device, resolve_gpu_name
 from geartrain.simulator.cluster.files import (
     PresetSummary,
@@ -34,7 +35,6 @@ from geartrain.simulator.cluster.spec import (
     TwoLevelTopology,
 )
 from geartrain.simulator.cluster.topology import Link, Route, Topology, build_topology
-from geartrain.training.core.services import SWITCH_NODE_INDEX, ServicePlacement
 
 __all__ = [
     "FaultAction",

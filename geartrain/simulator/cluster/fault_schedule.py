@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.common.seeding import derive_seed
+from geartrain.core.trace.fault_event import FaultEvent
 from geartrain.simulator.cluster.fault_targets import FaultTarget, resolve_fault_targets
 from geartrain.simulator.cluster.injected_faults import MEMBERSHIP_FAULTS, FaultAction, FaultKind, InjectedFault
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
-from geartrain.training.trace.fault_event import FaultEvent
 
 
 @dataclass(frozen=True, slots=True)

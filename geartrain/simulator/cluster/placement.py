@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from geartrain.common.errors import PlacementError
 from geartrain.common.resource_limits import MAX_RANKS
+from geartrain.core.services import SWITCH_NODE_INDEX, ServicePlacement
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.measurements import CollectiveTimeCurve
 from geartrain.simulator.cluster.overrides import Straggler
@@ -26,7 +27,6 @@ from geartrain.simulator.cluster.spec import (
     select_workers,
 )
 from geartrain.simulator.cluster.topology import Link, Route, build_topology, switched_routes
-from geartrain.training.core.services import SWITCH_NODE_INDEX, ServicePlacement
 
 
 @dataclass(frozen=True, slots=True)

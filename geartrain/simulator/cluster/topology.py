@@ -19,8 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.common.errors import ClusterError, PlacementError
+from geartrain.core.services import SWITCH_NODE_INDEX
 from geartrain.simulator.cluster.spec import Cluster, LinkSpec, Matrix, Star, SwitchedTopology, TwoLevelTopology
-from geartrain.training.core.services import SWITCH_NODE_INDEX
 
 
 class Link(NamedTuple):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.strategy import Strategy, check_batch_size
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.model import CostModel
@@ -15,7 +16,6 @@ from geartrain.simulator.memory import total_bytes
 from geartrain.simulator.rank_memory import MemoryByRank, rank_memory
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.strategy import Strategy, check_batch_size
 
 StrategyT = TypeVar("StrategyT", bound=Strategy, covariant=True)
 SimulateCostFn = Callable[[Strategy, Workload, Placement, int, ComputeModel], Cost]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from geartrain.core.strategy import Strategy
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.network.transfer_times import TransferSpec, transfer_time
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.rounds import downloads_from_peers
+from geartrain.trainer.loop.rounds import downloads_from_peers
 
 
 def with_model_downloads(cost: Cost, strategy: Strategy, workload: Workload, placement: Placement) -> Cost:

@@ -10,6 +10,9 @@ from dataclasses import dataclass, replace
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
+from geartrain.core.framework import EAGER, FrameworkSpec
+from geartrain.core.layout import REPLICATE_AXES, ParallelLayout
+from geartrain.core.strategy import Strategy
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
@@ -19,9 +22,6 @@ from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.layout import REPLICATE_AXES, ParallelLayout
 
 _REPLICA_LAYER_NAME = "replica"
 

@@ -19,6 +19,7 @@ from geartrain.comm.gradients.momentum import apply_momentum, undo_momentum, zer
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
+from geartrain.core.model.analysis.allocations import AllocationTracker
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, ComputeTimeFn
@@ -26,7 +27,6 @@ from geartrain.simulator.costs.bucket import BucketCost, PushCost, Shapes, has_d
 from geartrain.simulator.costs.transfers import TransferCost, server_profile, serving_rank, transfer_cost
 from geartrain.simulator.step_cost import Traffic, sum_traffic_by_rank
 from geartrain.strategies.servers.push_codec import PushDecoder, PushEncoder
-from geartrain.training.analysis.allocations import AllocationTracker
 
 DTYPES = {"fp64": torch.float64, "fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 """The dtypes of buckets, by their names in a `Workload`."""

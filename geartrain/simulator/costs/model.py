@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.options.fields import AccumulationOptions
+from geartrain.core.strategy import Strategy
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.descriptions import StrategyDescription
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions
 
 
 class CostModel(StrategyDescription):

@@ -9,10 +9,10 @@ from torch import nn
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.compute_accounting import untimed
+from geartrain.core.optim.muon import MuonWithAdamW
 from geartrain.simulator.capture.kernel_fit import KernelCostFitter
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.workload.spec import ParameterSpec, Workload
-from geartrain.training.muon import MuonWithAdamW
 
 _workloads: LRUCache[Workload] = LRUCache(16)
 
@@ -55,7 +55,7 @@ def _record_muon(workload: Workload) -> Workload:
 
 
 def _hidden_matrices(workload: Workload) -> set[ParameterSpec]:
-    """Apply the rule of `geartrain.training.muon.hidden_matrices` to the layers of a workload."""
+    """Apply the rule of `geartrain.core.optim.muon.hidden_matrices` to the layers of a workload."""
     matrices_by_layer = []
     for layer in workload.layers:
         matrices = [spec for spec in layer.parameters if len(spec.shape) == 2]

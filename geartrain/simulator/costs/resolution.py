@@ -11,6 +11,9 @@ from abc import ABC, abstractmethod
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from geartrain.core.job_shape import JobShape
+from geartrain.core.layout import check_parallel_degrees
+from geartrain.core.strategy import Strategy
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.graph.framework_profiles import load_framework
@@ -21,12 +24,9 @@ from geartrain.strategies.model_parallel.megatron import Megatron
 from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Parallel
 from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.core.job_shape import JobShape
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.layout import check_parallel_degrees
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    from geartrain.core.task.definition import Task
 
 
 class CostBasedChoice(ABC):

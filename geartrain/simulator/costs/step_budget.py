@@ -1,4 +1,4 @@
-"""The cost of a step whose local batches go to whichever worker is free; see `geartrain.training.step_budget`.
+"""The cost of a step whose local batches go to whichever worker is free; see `geartrain.trainer.loop.step_budget`.
 
 The workers' throughputs add up, so a step takes the harmonic mean of their times for one batch.
 """

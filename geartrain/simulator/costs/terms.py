@@ -11,6 +11,10 @@ from operator import add
 from geartrain.common.cache import IdentityKey
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost as OpCost
+from geartrain.core import shares
+from geartrain.core.gradients.bucket_plan import assign_buckets
+from geartrain.core.services import ServicePlacement
+from geartrain.core.shares import DataShardFn
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement as Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
@@ -29,10 +33,6 @@ from geartrain.simulator.step_cost import Cost as Cost
 from geartrain.simulator.step_cost import Traffic as Traffic
 from geartrain.simulator.step_cost import sum_traffic as sum_traffic
 from geartrain.simulator.workload.spec import Workload as Workload
-from geartrain.training import shares
-from geartrain.training.core.bucket_plan import assign_buckets
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.shares import DataShardFn
 
 
 def local_batch_sizes(

@@ -13,13 +13,13 @@ from geartrain.comm.exchange.server import RoundTrip
 from geartrain.comm.exchange.transfers import Gather, Max, Sum, Transfer, Transpose
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
+from geartrain.core.model.analysis.allocations import AllocationTracker
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeTimeFn
 from geartrain.simulator.network import p2p_collectives
 from geartrain.simulator.network.transfer_times import native_collective_cost, transfer_time
 from geartrain.simulator.step_cost import Traffic, sum_traffic_by_rank
-from geartrain.training.analysis.allocations import AllocationTracker
 
 TransferCost = tuple[float, tuple[Traffic, ...]]
 """Seconds from a simultaneous start until all data has arrived, and each worker's traffic."""

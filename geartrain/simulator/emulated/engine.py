@@ -14,6 +14,10 @@ from typing import Any, ClassVar
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.options import Option
+from geartrain.core.context import Context
+from geartrain.core.requests import saves_on_preemption
+from geartrain.core.services import SWITCH_NODE_INDEX, ServicePlacement
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.child_processes import KILL_GRACE_SECONDS
 from geartrain.runtime.launch.local_launcher import (
     FORK_SERVER_MODULE,
@@ -47,10 +51,6 @@ from geartrain.simulator.emulated.spawn import (
 )
 from geartrain.simulator.emulated.supervisor_messages import EmulatedRunResult
 from geartrain.simulator.engine import Engine, check_faults_supported
-from geartrain.training.core.context import Context
-from geartrain.training.core.services import SWITCH_NODE_INDEX, ServicePlacement
-from geartrain.training.requests import saves_on_preemption
-from geartrain.training.trace.rank_log import RunRecord
 
 _PRELOADED_MODULES = (
     *PRELOADED_MODULES,

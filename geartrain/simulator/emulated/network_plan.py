@@ -22,10 +22,10 @@ from dataclasses import dataclass
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_size
+from geartrain.core.services import SWITCH_NODE_INDEX
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster, LinkSpec, Matrix, Star, SwitchedTopology, TwoLevelTopology
 from geartrain.simulator.cluster.topology import Link
-from geartrain.training.core.services import SWITCH_NODE_INDEX
 
 DEFAULT_MTU = 9000  # if the cluster gives none; large packets minimize host overhead
 ETHERNET_HEADER_BYTES = 14

@@ -8,6 +8,7 @@ from functools import cached_property, lru_cache
 from itertools import groupby
 
 from geartrain.common.op_cost import EmbeddingLookup, OpCost, host_device_copy_cost
+from geartrain.core.layout import ActivationCheckpoint, BlockPlan, CollectiveKind, MeshAxes
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile
 from geartrain.simulator.graph.kernel_fusion import (
@@ -34,7 +35,6 @@ from geartrain.simulator.workload.spec import BatchDependentDim, Kernel, Layer, 
 from geartrain.simulator.workload.transforms import ELEMENT_SIZES, input_bytes, with_kernels, with_weight_casts
 from geartrain.strategies.model_parallel.layout.fsdp_units import has_no_empty_shard
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
-from geartrain.training.layout import ActivationCheckpoint, BlockPlan, CollectiveKind, MeshAxes
 
 _TP_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"columns": "columns", "between": "between", "rows": "rows"}
 _VOCAB_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"embedding": "weights", "head": "columns", "loss": "between"}

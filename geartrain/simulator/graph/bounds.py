@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from itertools import groupby
 
+from geartrain.core.layout import ParallelLayout
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.block_passes import build_block_subgraph
@@ -31,7 +32,6 @@ from geartrain.simulator.graph.pipeline_comm_cost import has_heterogeneous_repli
 from geartrain.simulator.graph.scheduler import OpTimeEstimator, StreamWork, blocking_seconds, stream_work
 from geartrain.simulator.step_cost import Cost
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
-from geartrain.training.layout import ParallelLayout
 
 _EXTRAPOLATION_ERROR = 0.002
 """The prediction of a long pipeline is extrapolated from short ones, and may fall short of its work by this much."""

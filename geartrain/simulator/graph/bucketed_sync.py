@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE, assign_buckets
+from geartrain.core.layout import exclude_axes
 from geartrain.simulator.graph.block_passes import build_layer_backwards
 from geartrain.simulator.graph.nodes import Allocate, MeshCollective, Subgraph, WaitEvent
 from geartrain.simulator.graph.parameter_sync import GraphNodeRecorder, ParameterSyncModel
 from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, PartitionedModel, RankLocalModelBlock
 from geartrain.simulator.workload.spec import ParameterSpec
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE, assign_buckets
-from geartrain.training.layout import exclude_axes
 
 
 class BucketedSyncModel(ParameterSyncModel):

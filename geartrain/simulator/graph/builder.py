@@ -8,6 +8,7 @@ from functools import cached_property, lru_cache
 from typing import NamedTuple, TypeVar
 
 from geartrain.common.op_cost import HOST_COPY_OP, OpCost
+from geartrain.core.layout import MeshAxes, exclude_axes
 from geartrain.simulator.graph.block_passes import build_block_subgraph
 from geartrain.simulator.graph.bucketed_sync import BucketedSyncModel
 from geartrain.simulator.graph.nodes import (
@@ -35,7 +36,6 @@ from geartrain.simulator.graph.sharded_classifier import ShardedClassifierGraphB
 from geartrain.simulator.graph.zero_sync import ZeROSyncModel
 from geartrain.strategies.model_parallel.layout.pipeline_actions import actions_by_stage, prefetches_receives
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind, ScheduleOp
-from geartrain.training.layout import MeshAxes, exclude_axes
 
 _cached_pipeline_actions = lru_cache(maxsize=32)(actions_by_stage)
 _Message = TypeVar("_Message", StageSend, StageRecv)

@@ -6,12 +6,12 @@ from dataclasses import replace
 from functools import lru_cache
 from itertools import groupby
 
+from geartrain.core.framework import EAGER
+from geartrain.core.layout import ActivationCheckpoint, single_rank_layout
 from geartrain.simulator.graph.block_passes import LayerRecomputation, plan_recomputation
 from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.simulator.workload.transforms import RecomputeSegment, checkpointed_layers, step_memory_from_layers
-from geartrain.training.core.framework import EAGER
-from geartrain.training.layout import ActivationCheckpoint, single_rank_layout
 
 
 @lru_cache(maxsize=16)

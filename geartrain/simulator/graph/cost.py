@@ -12,6 +12,9 @@ from numpy.typing import NDArray
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
+from geartrain.core.framework import EAGER, FrameworkSpec
+from geartrain.core.layout import MeshAxes, ParallelLayout
+from geartrain.core.shares import even_split_size, split_proportionally
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.host_work import host_resources_per_rank
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
@@ -30,9 +33,6 @@ from geartrain.simulator.graph.scheduler import OpTimeEstimator, simulate_step_t
 from geartrain.simulator.memory import FRAGMENTATION_FRACTION, allocator_cache_bytes, total_bytes
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.layout import MeshAxes, ParallelLayout
-from geartrain.training.shares import even_split_size, split_proportionally
 
 _MEMORY_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")
 _timers: LRUCache[list[OpTimeEstimator]] = LRUCache(4)

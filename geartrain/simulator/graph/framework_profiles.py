@@ -16,9 +16,9 @@ from pydantic import ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.input_files import read_toml, validate_data
+from geartrain.core.framework import FrameworkSpec, parse_framework
+from geartrain.core.layout import FloatDtype
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.framework import FrameworkSpec, parse_framework
-from geartrain.training.layout import FloatDtype
 
 if TYPE_CHECKING:
     from geartrain.strategies.model_parallel.parallel import Parallel

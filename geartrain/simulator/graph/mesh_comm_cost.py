@@ -15,6 +15,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from geartrain.core.layout import MeshAxes, ParallelLayout, exclude_axes
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import SwitchedTopology, TwoLevelTopology
 from geartrain.simulator.graph.nodes import MeshCollective, StageSend
@@ -26,7 +27,6 @@ from geartrain.simulator.network.transfer_times import (
     time_with_link_contention,
     transfer_time,
 )
-from geartrain.training.layout import MeshAxes, ParallelLayout, exclude_axes
 
 _Ranks = NDArray[np.int64]
 

@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Literal, NamedTuple
 
+from geartrain.core.model.analysis.structure import Block
 from geartrain.simulator.compute.matmul_dims import op_base_name
 from geartrain.simulator.graph.kernel_sharding import find_matmul, has_batch_dim
 from geartrain.simulator.workload.low_precision import remove_quantization_kernels
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, PeakMemory, Workload
 from geartrain.simulator.workload.transforms import with_kernels
 from geartrain.strategies.model_parallel.layout.fsdp_units import enclosing_module
-from geartrain.training.analysis.structure import Block
 
 LayerRole = Literal["other", "columns", "between", "rows", "embedding", "table", "head", "loss", "experts"]
 """A layer's role in model parallelism.

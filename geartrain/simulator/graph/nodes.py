@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from geartrain.common.op_cost import OpCost
-from geartrain.training.layout import CollectiveKind, MeshAxes
+from geartrain.core.layout import CollectiveKind, MeshAxes
 
 
 class MeshCollective(NamedTuple):

@@ -17,6 +17,7 @@ from geartrain.common.op_cost import (
     host_memory_copy_cost,
     host_optimizer_step_cost,
 )
+from geartrain.core.layout import BlockPlan, CollectiveKind, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.simulator.compute.models import optimizer_step_op_cost
 from geartrain.simulator.graph.block_passes import BlockSharding, build_block_subgraph, shard_and_fuse_layers
 from geartrain.simulator.graph.kernel_sharding import find_matmul, numel_per_sample
@@ -34,7 +35,6 @@ from geartrain.simulator.graph.nodes import (
 from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, PartitionedModel, RankLocalModelBlock
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import ActionKind
 from geartrain.strategies.model_parallel.layout.two_level_collectives import two_level_chunk_sizes, two_level_phases
-from geartrain.training.layout import BlockPlan, CollectiveKind, MeshAxes, ParallelLayout, exclude_axes
 
 _ELEMENT_SIZES: dict[str | None, int] = {"fp32": 4, "bf16": 2, "fp16": 2}
 _UNSHARDED_MEMORY_CATEGORY = "unsharded blocks"

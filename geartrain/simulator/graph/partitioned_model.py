@@ -10,6 +10,8 @@ from functools import cached_property, lru_cache
 from itertools import accumulate, groupby, pairwise
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.framework import FrameworkSpec
+from geartrain.core.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.simulator.graph.block_passes import BlockSharding
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile, load_framework, load_framework_for_workload
 from geartrain.simulator.graph.kernel_fusion import contains_op
@@ -24,8 +26,6 @@ from geartrain.strategies.model_parallel.layout.fsdp_units import (
     fsdp_unit_modules,
     padded_shard_numel,
 )
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.training.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
 
 
 @dataclass(frozen=True, eq=False)

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from geartrain.core.layout import ParallelLayout
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster, Matrix
 from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.simulator.graph.nodes import MeshCollective, StageSend
 from geartrain.simulator.network.transfer_times import CommTime, busiest_link_seconds, comm_time, route_collective
-from geartrain.training.layout import ParallelLayout
 
 
 def has_heterogeneous_replicas(layout: ParallelLayout, placement: Placement) -> bool:

@@ -13,6 +13,9 @@ from numpy.typing import NDArray
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
+from geartrain.core.framework import EAGER, FrameworkSpec
+from geartrain.core.layout import ParallelLayout
+from geartrain.core.shares import even_split_size
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
@@ -22,9 +25,6 @@ from geartrain.simulator.graph.partitioned_model import PartitionedModel, partit
 from geartrain.simulator.memory import usable_memory
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.layout import ParallelLayout
-from geartrain.training.shares import even_split_size
 
 _seconds_by_block: LRUCache[float] = LRUCache(512)
 

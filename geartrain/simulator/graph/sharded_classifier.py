@@ -6,6 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from geartrain.common.op_cost import OpCost
+from geartrain.core.layout import ParallelLayout, ShardedHead
+from geartrain.core.shares import even_split_size
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.simulator.graph.kernel_sharding import (
     find_matmul,
@@ -17,8 +19,6 @@ from geartrain.simulator.graph.kernel_sharding import (
 from geartrain.simulator.graph.nodes import Allocate, AsyncCollective, GraphNode, MeshCollective, WaitEvent
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Kernel, Layer, Workload
 from geartrain.simulator.workload.transforms import ELEMENT_SIZES
-from geartrain.training.layout import ParallelLayout, ShardedHead
-from geartrain.training.shares import even_split_size
 
 
 def classifier_linear_names(workload: Workload) -> tuple[str, ...]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from geartrain.core.layout import CollectiveKind, MeshAxes
+from geartrain.core.shares import even_split_size
 from geartrain.simulator.graph.kernel_sharding import is_matmul, shard_layer, shard_parameter
 from geartrain.simulator.graph.nodes import MeshCollective
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec
 from geartrain.simulator.workload.transforms import with_kernels
-from geartrain.training.layout import CollectiveKind, MeshAxes
-from geartrain.training.shares import even_split_size
 
 
 @dataclass(frozen=True)

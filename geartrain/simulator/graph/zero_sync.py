@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 from geartrain.common.op_cost import host_device_copy_cost, host_optimizer_step_cost
+from geartrain.core.layout import CollectiveKind, MeshAxes
 from geartrain.simulator.graph.nodes import Allocate, AsyncHostOp, MeshCollective, WaitEvent
 from geartrain.simulator.graph.parameter_sync import GraphNodeRecorder, ParameterSyncModel
 from geartrain.simulator.graph.partitioned_model import FSDPUnitSpec, PartitionedModel
-from geartrain.training.layout import CollectiveKind, MeshAxes
 
 _REDUCE_BUCKET_NUMEL = 500_000_000  # reduce_bucket_size; allocated in full, however small the model is
 _MAX_LIVE_NUMEL = 1_000_000_000  # stage3_max_live_parameters and stage3_max_reuse_distance

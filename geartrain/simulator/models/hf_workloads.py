@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from geartrain.core.task.meta_model import SkipInitMode
 from geartrain.simulator.models.hf_auto_model import (
     CONTRASTIVE_TYPES,
     auto_model_preset,
@@ -23,7 +24,6 @@ from geartrain.simulator.models.hf_builtin_configs import find_builtin_hf_config
 from geartrain.simulator.models.hf_download import load_hf_config
 from geartrain.simulator.models.workload_options import WorkloadOptions
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.task.meta_model import SkipInitMode
 
 Config = Mapping[str, Any]
 

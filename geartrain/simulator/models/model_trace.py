@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
+from geartrain.core.model.analysis.structure import SequenceParallelBlock, TensorParallelLinearPair
 from geartrain.simulator.models.workload_options import WorkloadOptions
 from geartrain.simulator.workload.low_precision import MATMUL_FORMATS, with_8bit_adam_state, with_low_precision_matmuls
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, LinearInBatchSize, ParameterSpec, Workload
@@ -16,7 +17,6 @@ from geartrain.simulator.workload.transforms import (
     with_master_weights,
     with_peak_envelopes,
 )
-from geartrain.training.analysis.structure import SequenceParallelBlock, TensorParallelLinearPair
 
 _Item = TypeVar("_Item")
 _Rename = Callable[[str], str]

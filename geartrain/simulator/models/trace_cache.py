@@ -39,7 +39,7 @@ _HASHED_SUBPACKAGES = (
     "simulator/models",
     "simulator/workload",
     "tasks/models",
-    "training/analysis",
+    "core/model/analysis",
 )
 """Subpackages whose source code can affect a trace."""
 

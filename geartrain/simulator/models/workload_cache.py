@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 
 from geartrain.common.errors import UntraceableTaskError
+from geartrain.core.task.definition import Task
 from geartrain.simulator.models.trace_cache import cached_workload
 from geartrain.simulator.workload.spec import Workload
 from geartrain.tasks.registry import is_registered
-from geartrain.training.task.definition import Task
 
 
 @runtime_checkable

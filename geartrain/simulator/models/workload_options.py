@@ -20,11 +20,11 @@ from typing import Any
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.option_strings import GivenOption, GivenOptions, parse_float, parse_int, parse_key_values
 from geartrain.common.resource_limits import MAX_LAYERS
+from geartrain.core.options.fields import OptionType, Range
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.workload.low_precision import BITS_BY_QUANTIZER, BITSANDBYTES_QUANTIZERS, MATMUL_FORMATS
 from geartrain.simulator.workload.spec import LoRASettings, WorkloadSpec
 from geartrain.simulator.workload.transforms import CHECKPOINTING_MODES, DTYPES, is_checkpointing_mode
-from geartrain.training.core.strategy_options import OptionType, Range
 
 TIMM_PREFIX = "timm:"
 """Prefix that marks the name of a model of timm."""

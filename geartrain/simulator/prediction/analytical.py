@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.common.options import Option
+from geartrain.core.strategy import Strategy
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
 from geartrain.simulator.costs.model import CostModel
@@ -16,7 +17,6 @@ from geartrain.simulator.prediction.run_spec import ChoosesRun, RunSpec, Searche
 from geartrain.simulator.prediction.simulated_cost import simulate_step_cost
 from geartrain.simulator.rank_memory import RankMemory
 from geartrain.simulator.step_cost import Cost
-from geartrain.training.core.strategy import Strategy
 
 
 def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:

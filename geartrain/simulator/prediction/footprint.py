@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from geartrain.comm.host_memory import is_working_on_host
-from geartrain.training.analysis.allocations import AllocationTracker
+from geartrain.core.model.analysis.allocations import AllocationTracker
 
 
 class Footprint(AllocationTracker):

@@ -10,6 +10,8 @@ import numpy as np
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.common.options import Option
+from geartrain.core.services import SWITCH_NODE_INDEX
+from geartrain.core.shares import even_split_size
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
@@ -17,8 +19,6 @@ from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.rank_memory import RankMemory, most_memory_constrained_rank
 from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Kernel, Workload
-from geartrain.training.core.services import SWITCH_NODE_INDEX
-from geartrain.training.shares import even_split_size
 
 _MEMORY_PRESSURE_RANGE = (0.88, 0.94)
 _FULL_GPU_SLOWDOWN = 0.06

@@ -17,6 +17,8 @@ from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, rend
 from geartrain.common.table_format import build_table, choose_time_unit
 from geartrain.common.terminal_text import wrap_command, wrap_text
 from geartrain.common.units import format_memory, format_size
+from geartrain.core.shares import even_split_size
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import assumptions
@@ -31,8 +33,6 @@ from geartrain.simulator.prediction.error_range import (
 from geartrain.simulator.prediction.run_spec import ChosenRun, RunSpec, SearchesLayout
 from geartrain.simulator.rank_memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.strategies import parse
-from geartrain.training.shares import even_split_size
-from geartrain.training.trace.run_files import pretty_json
 
 Estimator = Literal["analytical model", "simulated"]
 

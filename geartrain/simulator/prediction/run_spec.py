@@ -9,6 +9,10 @@ from typing import Protocol, cast, runtime_checkable
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
+from geartrain.core.framework import EAGER, FrameworkSpec
+from geartrain.core.results.forecast import Forecast
+from geartrain.core.services import ServicePlacement
+from geartrain.core.strategy import Strategy, check_batch_size
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
@@ -23,10 +27,6 @@ from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions, PrecisionOptions
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Strategy, check_batch_size
-from geartrain.training.results.forecast import Forecast
 
 _placements: LRUCache[Placement] = LRUCache(8)
 """Recent placements, whose routes and collective times other predictions on the same cluster reuse."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
+from geartrain.core.strategy import check_supports_meta
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.prediction.analytical import estimate_step_cost, predict_choice
@@ -15,11 +16,10 @@ from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import ChoosesRun, RunSpec
 from geartrain.simulator.rank_memory import rank_memory
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.strategy import check_supports_meta
 
 if TYPE_CHECKING:
+    from geartrain.core.trace.rank_log import RunRecord
     from geartrain.simulator.timing_only.task import TimingOnlyTask
-    from geartrain.training.trace.rank_log import RunRecord
 
 
 def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
@@ -34,13 +34,13 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     Raises:
         StrategyError: If the strategy's communication cannot be determined from shapes.
     """
-    from geartrain.training.trace.step_times import (
+    from geartrain.core.trace.step_times import (
         WARMUP_STEPS,
         busiest_rank_bytes,
         mean_step_samples,
         mean_step_statistics,
     )
-    from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
+    from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 
     if isinstance(spec.strategy, ChoosesRun):
         return predict_choice(spec, lambda chosen: simulate(chosen, steps))
@@ -109,7 +109,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
 def run_on_meta_tensors(spec: RunSpec, steps: int) -> RunRecord:
     """Simulate `steps` steps on meta tensors and return the run record."""
     from geartrain.simulator.simulated.engine import SimulatedEngine
-    from geartrain.training.trainer import Trainer
+    from geartrain.trainer.loop.trainer import Trainer
 
     placement = spec.placement()
     training = Trainer(

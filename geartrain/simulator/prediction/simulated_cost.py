@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
+from geartrain.core.strategy import Strategy, check_supports_meta, shares_steps
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.bucket import with_offloaded_memory
@@ -18,13 +19,12 @@ from geartrain.simulator.costs.terms import local_batch_sizes
 from geartrain.simulator.memory import worker_memory
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.strategy import Strategy, check_supports_meta, shares_steps
 
 if TYPE_CHECKING:
+    from geartrain.core.context import Context
+    from geartrain.core.model.analysis.allocations import AllocationTracker
+    from geartrain.core.trace.rank_log import RunRecord
     from geartrain.simulator.timing_only.task import TimingOnlyTask
-    from geartrain.training.analysis.allocations import AllocationTracker
-    from geartrain.training.core.context import Context
-    from geartrain.training.trace.rank_log import RunRecord
 
 SIMULATED_COST_NOTE = "no analytical model: predicted by simulating a few steps"
 _WARMUP_STEPS = 2  # a strategy with a one-step delay needs the second step to reach steady state
@@ -62,10 +62,10 @@ def simulate_step_cost(
 def _simulate(
     strategy: Strategy, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
 ) -> Cost:
+    from geartrain.core.trace.step_times import mean_step_samples, mean_step_statistics
+    from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
     from geartrain.simulator.simulated.engine import SimulatedEngine
     from geartrain.simulator.timing_only.task import TimingOnlyTask
-    from geartrain.training.trace.step_times import mean_step_samples, mean_step_statistics
-    from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 
     warmup = _WARMUP_STEPS + CostModel.of(strategy).warmup_steps
     steps = warmup + CostModel.of(strategy).steps_per_wait * _NUM_MEASURED_PERIODS
@@ -143,11 +143,11 @@ class _MetaTrainingProgram:
 
     def _train(self, ctx: Context, footprint: AllocationTracker | None = None) -> int:
         from geartrain.common.compute_accounting import untimed
-        from geartrain.training.core.buckets import trainable_parameters
-        from geartrain.training.core.worker import Service
-        from geartrain.training.rounds import Rounds, plan_clients
-        from geartrain.training.step_budget import StepBudget
-        from geartrain.training.trainer import Trainer, make_worker_batches
+        from geartrain.core.gradients.buckets import trainable_parameters
+        from geartrain.core.worker import Service
+        from geartrain.trainer.loop.rounds import Rounds, plan_clients
+        from geartrain.trainer.loop.step_budget import StepBudget
+        from geartrain.trainer.loop.trainer import Trainer, make_worker_batches
 
         rounds = None
         if ctx.role == "worker":

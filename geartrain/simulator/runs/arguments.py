@@ -9,13 +9,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.run.arguments import (
-    StrategyLike,
-    argument_type_error,
-    check_batch_split,
-    resolve_strategy,
-    resolve_worker_count,
-)
+from geartrain.core.framework import FrameworkSpec, parse_framework
+from geartrain.core.strategy import Strategy
 from geartrain.simulator.cluster import Cluster, load_cluster, resolve_gpu_name, typical_cluster
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.compute.models import ComputeModel
@@ -26,14 +21,19 @@ from geartrain.simulator.models.workload_options import WorkloadOptions
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.workload.spec import Workload, WorkloadSpec
 from geartrain.strategies import parse_list
-from geartrain.training.core.framework import FrameworkSpec, parse_framework
-from geartrain.training.core.strategy import Strategy
+from geartrain.trainer.run.arguments import (
+    StrategyLike,
+    argument_type_error,
+    check_batch_split,
+    resolve_strategy,
+    resolve_worker_count,
+)
 
 if TYPE_CHECKING:
     from torch import nn
 
+    from geartrain.core.task.definition import Task
     from geartrain.simulator.models.tracing.traceable_model import Model
-    from geartrain.training.task.definition import Task
 
 WorkloadLike: TypeAlias = "str | WorkloadSpec | Workload | Model | nn.Module"
 ClusterLike = str | Path | Cluster

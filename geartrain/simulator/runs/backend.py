@@ -7,14 +7,15 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+from geartrain.checkpoint.disks import Disks
+from geartrain.checkpoint.files import CheckpointMetadata
 from geartrain.common.options import Option
 from geartrain.common.parts import load_entry_point
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.run.backend import Backend, BackendDescription, Resolution
-from geartrain.run.config import DistributionOptions, TrainConfig, option_values
-from geartrain.run.device import select_device
-from geartrain.run.options import RunOptions
-from geartrain.run.run import BaseRun
+from geartrain.core.framework import EAGER
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
@@ -32,14 +33,13 @@ from geartrain.simulator.runs.engines import EngineFactory, create_engines
 from geartrain.simulator.runs.run import Run, with_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.checkpoint.disks import Disks
-from geartrain.training.checkpoint.files import CheckpointMetadata
-from geartrain.training.core.framework import EAGER
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.elastic_task import ElasticConfig
-from geartrain.training.task.definition import Task
-from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.trainer import Trainer
+from geartrain.trainer.run.backend import Backend, BackendDescription, Resolution
+from geartrain.trainer.run.config import DistributionOptions, TrainConfig, option_values
+from geartrain.trainer.run.device import select_device
+from geartrain.trainer.run.options import RunOptions
+from geartrain.trainer.run.run import BaseRun
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,15 +10,15 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import UntraceableTaskError
 from geartrain.common.torch_compat.autocast import meta_autocast
+from geartrain.core.model.analysis.tp_analysis import is_linear
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.large_model import should_load_lazily
+from geartrain.core.task.meta_model import build_meta_model
 from geartrain.simulator.models.tracing.lora import with_4bit_weights
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.models.workload_cache import cached_if_registered
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.analysis.tp_analysis import is_linear
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.large_model import should_load_lazily
-from geartrain.training.task.meta_model import build_meta_model
 
 
 def trace_causal_lm(task: Task, seed: int) -> Workload:

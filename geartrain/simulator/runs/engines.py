@@ -9,8 +9,9 @@ from typing import Any
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import write_files_atomically
-from geartrain.run.backend import create_real_engine
-from geartrain.run.options import RunOptions
+from geartrain.core.context import Context
+from geartrain.core.trace.rank_log import RunRecord
+from geartrain.core.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.simulator.cluster import Cluster, ServicePlacement
 from geartrain.simulator.compute.models import ComputeModel, ConstantCompute
@@ -20,9 +21,8 @@ from geartrain.simulator.engine import Engine, RealEngineAdapter
 from geartrain.simulator.graph.framework_overhead import with_eager_timing
 from geartrain.simulator.runs.arguments import DEFAULT_COMPUTE_MODEL, resolve_compute_model
 from geartrain.simulator.runs.run import Run, local_batch_sizes
-from geartrain.training.core.context import Context
-from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.trace.run_files import checksummed_json, read_checksummed_json
+from geartrain.trainer.run.backend import create_real_engine
+from geartrain.trainer.run.options import RunOptions
 
 META_EXECUTION_NOTE = (
     "timing only: one pass through the layers is recorded for each batch size and replayed on every rank"

@@ -12,7 +12,18 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.parts import part_entry_points
-from geartrain.run.arguments import (
+from geartrain.core.framework import FrameworkSpec
+from geartrain.core.shares import DEFAULT_BATCH_PER_WORKER
+from geartrain.core.strategy import Strategy
+from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.prediction.run_spec import RunSpec, SearchesLayout
+from geartrain.simulator.runs import arguments
+from geartrain.simulator.runs.arguments import MEASURED_COMPUTE_MODEL, ClusterLike, WorkloadLike
+from geartrain.simulator.workload.spec import Workload, WorkloadSpec
+from geartrain.simulator.workload.transforms import with_tf32_convolutions
+from geartrain.trainer.run.arguments import (
     StrategyLike,
     TaskLike,
     default_strategies,
@@ -22,23 +33,12 @@ from geartrain.run.arguments import (
     resolve_worker_count,
     validate_batch_size,
 )
-from geartrain.run.run import BaseRun, EngineName
-from geartrain.simulator.cluster import Cluster
-from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
-from geartrain.simulator.compute.models import ComputeModel
-from geartrain.simulator.prediction.run_spec import RunSpec, SearchesLayout
-from geartrain.simulator.runs import arguments
-from geartrain.simulator.runs.arguments import MEASURED_COMPUTE_MODEL, ClusterLike, WorkloadLike
-from geartrain.simulator.workload.spec import Workload, WorkloadSpec
-from geartrain.simulator.workload.transforms import with_tf32_convolutions
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.shares import DEFAULT_BATCH_PER_WORKER
+from geartrain.trainer.run.run import BaseRun, EngineName
 
 if TYPE_CHECKING:
-    from geartrain.run.options import RunOptions
+    from geartrain.core.task.definition import Task
     from geartrain.simulator.prediction.prediction import Prediction
-    from geartrain.training.task.definition import Task
+    from geartrain.trainer.run.options import RunOptions
 
 
 @dataclass(frozen=True, kw_only=True, init=False, repr=False)
@@ -389,7 +389,7 @@ def local_batch_sizes(run: Run) -> set[int]:
 
 
 def _count_clients(task: Task) -> int:
-    from geartrain.training.task.definition import num_clients  # imports PyTorch
+    from geartrain.core.task.definition import num_clients  # imports PyTorch
 
     return num_clients(task)
 

@@ -10,7 +10,10 @@ from dataclasses import replace
 import psutil
 import torch
 
+from geartrain.checkpoint.files import CheckpointMetadata
 from geartrain.common.resource_limits import available_memory_bytes
+from geartrain.core.job_shape import JobShape
+from geartrain.core.strategy import Strategy
 from geartrain.runtime.launch.launch import LaunchedJob
 from geartrain.simulator.cluster.device import load_device
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
@@ -22,9 +25,6 @@ from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.model_parallel.megatron import Megatron
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.pipeline import Pipeline
-from geartrain.training.checkpoint.files import CheckpointMetadata
-from geartrain.training.core.job_shape import JobShape
-from geartrain.training.core.strategy import Strategy
 
 _TYPICAL_GPU = "a100-sxm4-80gb"  # only its overheads are used, which are the same for all GPUs
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from geartrain.run.run import BaseRun
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import fork_rng
 from geartrain.simulator.cluster.device import find_device_preset, load_device
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.cluster.placement import Placement
@@ -14,8 +15,7 @@ from geartrain.simulator.prediction.metrics import step_time_at_peak
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.runs.run import Run, with_cluster
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import fork_rng
+from geartrain.trainer.run.run import BaseRun
 
 
 def peak_samples_per_second(run: BaseRun, traced: Workload | None = None) -> float | None:

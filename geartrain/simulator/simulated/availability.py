@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from geartrain.common.units import format_time
+from geartrain.core.control_plane import Availability
 from geartrain.simulator.cluster.fault_schedule import MembershipChange
 from geartrain.simulator.simulated.state import SimulationState
-from geartrain.training.core.control_plane import Availability
 
 
 class SimulatedAvailability(Availability):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+from geartrain.core.context import BackgroundTask, NodeSemaphore, Queue
 from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent, SimThread
 from geartrain.simulator.simulated.state import SimulationState
-from geartrain.training.core.context import BackgroundTask, NodeSemaphore, Queue
 
 
 class QueueNotifier:

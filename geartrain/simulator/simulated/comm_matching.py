@@ -21,10 +21,10 @@ from geartrain.common.errors import CollectiveMismatch
 from geartrain.common.torch_compat import CollectiveCall, IdenticalMetaTensorList, without_dispatch_modes
 from geartrain.common.torch_compat.introspection import sparse_nbytes
 from geartrain.common.units import format_size
+from geartrain.core.trace.rank_log import CommOp
 from geartrain.simulator.simulated import collective_results
 from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent
 from geartrain.simulator.simulated.state import CollectiveNetworkLoad, SimulationState, format_ranks
-from geartrain.training.trace.rank_log import CommOp
 
 _ROOTED_COLLECTIVES = frozenset({"broadcast", "reduce", "gather", "scatter"})
 

@@ -11,13 +11,8 @@ import torch
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat import tree_map
-from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler, SimEvent
-from geartrain.simulator.simulated.meetings import get_meeting
-from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler
-from geartrain.simulator.simulated.state import RankState, SimulationState
-from geartrain.simulator.simulated.tape import PostProgress, ReadLoopTime, WaitUntil
-from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import (
+from geartrain.core.context import Context
+from geartrain.core.control_plane import (
     FIRST_STEP_LOG_NAME,
     MEMBERSHIP_LOG_NAME,
     PROGRESS_LOG_NAME,
@@ -32,7 +27,12 @@ from geartrain.training.core.control_plane import (
     SummaryReader,
     WorkerLost,
 )
-from geartrain.training.trace.rank_log import RankLog
+from geartrain.core.trace.rank_log import RankLog
+from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler, SimEvent
+from geartrain.simulator.simulated.meetings import get_meeting
+from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler
+from geartrain.simulator.simulated.state import RankState, SimulationState
+from geartrain.simulator.simulated.tape import PostProgress, ReadLoopTime, WaitUntil
 
 _Shared = TypeVar("_Shared")
 

@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from geartrain.core.datagrams import DatagramEndpoint, Packets
+from geartrain.core.trace.rank_log import CommOp
 from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent
 from geartrain.simulator.simulated.state import SimulationState
-from geartrain.training.core.datagrams import DatagramEndpoint, Packets
-from geartrain.training.trace.rank_log import CommOp
 
 _INBOX_CAPACITY = 1 << 62  # inboxes are unbounded
 

@@ -11,11 +11,21 @@ from typing import Any, ClassVar, Literal
 import torch
 import torch.distributed as dist
 
+from geartrain.checkpoint.files import read_checkpoint_metadata
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import Store, add_group_to_world, make_local_store, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
+from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
+from geartrain.core.datagrams import DatagramEndpoint
+from geartrain.core.requests import saves_on_preemption
+from geartrain.core.services import ServicePlacement
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import including_generator_of
+from geartrain.core.trace.rank_log import RunRecord, Span, StepLogEntry
+from geartrain.core.worker import Service, Worker
 from geartrain.runtime.launch.signals import save_on_signals
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.thread_ranks import set_thread_rank_lookup
@@ -65,17 +75,7 @@ from geartrain.simulator.simulated.replay import (
 from geartrain.simulator.simulated.state import RankState, SimulationState
 from geartrain.simulator.simulated.tape import MarkSpan, MarkStep, RankTape
 from geartrain.simulator.timing_only.binding import bind_timing_only
-from geartrain.training.checkpoint.files import read_checkpoint_metadata
-from geartrain.training.core.context import BackgroundTask, Context, NodeSemaphore, Queue
-from geartrain.training.core.datagrams import DatagramEndpoint
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Service, Worker
-from geartrain.training.requests import saves_on_preemption
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import including_generator_of
-from geartrain.training.trace.rank_log import RunRecord, Span, StepLogEntry
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 
 def _current_rank_context() -> Context | None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from geartrain.core.control_plane import Meeting
 from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent
 from geartrain.simulator.simulated.state import SimulationState
 from geartrain.simulator.simulated.tape import JoinMeeting
-from geartrain.training.core.control_plane import Meeting
 
 _T = TypeVar("_T")
 

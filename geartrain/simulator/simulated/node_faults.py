@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.units import format_time
+from geartrain.core.control_plane import WorkerLost
+from geartrain.core.trace.rank_log import RankLog
 from geartrain.simulator.cluster.fault_schedule import FaultSchedule, MembershipChange
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.simulated.comm_matching import SimulatedGroupState
 from geartrain.simulator.simulated.meetings import SimulatedMeeting
 from geartrain.simulator.simulated.state import SimulationState
-from geartrain.training.core.control_plane import WorkerLost
-from geartrain.training.trace.rank_log import RankLog
 
 _ADVICE = "train a task with an elastic strategy, such as ddp or local_sgd, or remove the event from the cluster"
 

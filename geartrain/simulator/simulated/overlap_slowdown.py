@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from operator import itemgetter
 
-from geartrain.training.trace.intervals import Interval, merge_intervals, subtract_intervals
+from geartrain.core.trace.intervals import Interval, merge_intervals, subtract_intervals
 
 
 class OverlapSlowdown:

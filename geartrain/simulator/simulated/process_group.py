@@ -24,13 +24,13 @@ from geartrain.common.torch_compat import (
     reduce_op_name,
     register_backend,
 )
+from geartrain.core.model.local_shards import is_dtensor
+from geartrain.core.trace.rank_log import CommOp
 from geartrain.simulator.simulated import collective_results
 from geartrain.simulator.simulated.comm_matching import PendingCollective, PendingMessage, SimulatedGroupState, nbytes
 from geartrain.simulator.simulated.discrete_event.scheduler import current_sim_thread
 from geartrain.simulator.simulated.state import SimThreadState, SimulationState
 from geartrain.simulator.simulated.tape import AwaitOperation
-from geartrain.training.core.local_shards import is_dtensor
-from geartrain.training.trace.rank_log import CommOp
 
 BACKEND = "geartrain-simulated"
 

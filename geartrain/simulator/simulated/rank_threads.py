@@ -23,6 +23,7 @@ from geartrain.common.torch_compat import (
     set_thread_group_table,
     without_dispatch_modes,
 )
+from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.simulator.capture.op_cost import OpCostCache
 from geartrain.simulator.cluster.fault_schedule import list_fault_events
 from geartrain.simulator.compute.host_work import host_resources_per_rank
@@ -32,7 +33,6 @@ from geartrain.simulator.simulated.discrete_event.scheduler import SimThread
 from geartrain.simulator.simulated.link_faults import SimulatedLinkFaults
 from geartrain.simulator.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.simulator.simulated.state import RankState, SimThreadState, SimulationState
-from geartrain.training.trace.rank_log import RankLog, RunRecord
 
 GC_THRESHOLD = 20_000
 """Generation-0 threshold of the garbage collector during a simulation.

@@ -17,6 +17,10 @@ from torch import Tensor
 
 from geartrain.common.compute_accounting import OpCostSequence, add_simulated_op_times
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall, without_dispatch_modes
+from geartrain.core.context import Context
+from geartrain.core.control_plane import PROGRESS_LOG_NAME, REQUEST_LOG_NAME, CoordinationMessage, LoopEvent
+from geartrain.core.requests import RequestSchedule, StepRequest
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.simulated.control_plane import SimulatedCoordinationLog, get_log_buffer
 from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent
 from geartrain.simulator.simulated.meetings import get_meeting
@@ -37,13 +41,9 @@ from geartrain.simulator.simulated.tape import (
     TensorSize,
     WaitUntil,
 )
-from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import PROGRESS_LOG_NAME, REQUEST_LOG_NAME, CoordinationMessage, LoopEvent
-from geartrain.training.early_stopping import EarlyStoppingMonitor, FirstStepBegan, ModelEvaluated
-from geartrain.training.loop_clock import paused_time_values
-from geartrain.training.requests import RequestSchedule, StepRequest
-from geartrain.training.trace.rank_log import RunRecord
-from geartrain.training.trainer import Trainer, WorkerResult
+from geartrain.trainer.loop.early_stopping import EarlyStoppingMonitor, FirstStepBegan, ModelEvaluated
+from geartrain.trainer.loop.loop_clock import paused_time_values
+from geartrain.trainer.loop.trainer import Trainer, WorkerResult
 
 
 @dataclass(frozen=True, kw_only=True)

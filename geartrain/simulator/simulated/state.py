@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from geartrain.common.torch_compat import ProcessGroupTable
+from geartrain.core.trace.rank_log import BlockedInterval, OpKey, RankLog, Span
+from geartrain.core.trace.trace_limit import TRACE_END_SPAN
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads
@@ -20,15 +22,13 @@ from geartrain.simulator.simulated.discrete_event.scheduler import ErrorFactory,
 from geartrain.simulator.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.simulator.simulated.preemption import SimulatedPreemption
 from geartrain.simulator.simulated.shared_device import SharedDevice
-from geartrain.training.trace.rank_log import BlockedInterval, OpKey, RankLog, Span
-from geartrain.training.trace.trace_limit import TRACE_END_SPAN
 
 _T = TypeVar("_T")
 
 if TYPE_CHECKING:
+    from geartrain.core.control_plane import Availability
     from geartrain.simulator.cluster.fault_schedule import FaultSchedule
     from geartrain.simulator.simulated.tape import RankTape
-    from geartrain.training.core.control_plane import Availability
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from torch import Tensor
 from geartrain.common.compute_accounting import OpCostSequence
 from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import CollectiveCall
-from geartrain.training.core.control_plane import CoordinationMessage, LoopEvent
+from geartrain.core.control_plane import CoordinationMessage, LoopEvent
 
 TensorSize = tuple[int, torch.dtype]
 """The number of elements and their type."""

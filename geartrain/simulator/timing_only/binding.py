@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geartrain.common.compute_accounting import untimed
+from geartrain.core.context import Context
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.worker import Service, Worker
 from geartrain.simulator.costs.muon import workload_with_muon
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
 from geartrain.simulator.graph.framework_profiles import framework_for_layout
@@ -16,10 +20,6 @@ from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import CheckpointOptions
-from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Service, Worker
-from geartrain.training.task.definition import Task
 
 
 def bind_timing_only(ctx: Context, strategy: Strategy, task: Task) -> Worker | Service:

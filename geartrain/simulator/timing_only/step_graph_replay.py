@@ -22,6 +22,15 @@ from geartrain.common.compute_accounting import (
 )
 from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch_modes
+from geartrain.core.context import Context
+from geartrain.core.framework import EAGER, FrameworkSpec
+from geartrain.core.layout import REPLICATE_AXES, MeshAxes, ParallelLayout
+from geartrain.core.sharded_replicas import replica_context
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.definition import Task
+from geartrain.core.task_worker import TaskWorker
+from geartrain.core.worker import StepResult, Worker
 from geartrain.simulator.costs.cross_replica import workload_of_local_shards
 from geartrain.simulator.graph.builder import build_step_graph
 from geartrain.simulator.graph.mesh_comm_cost import deduplicate_moe_dispatch_tokens, pipeline_stage_rank_groups
@@ -39,15 +48,6 @@ from geartrain.simulator.graph.partitioned_model import PartitionedModel, partit
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
-from geartrain.training.core.context import Context
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.core.sharded_replicas import replica_context
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.task_worker import TaskWorker
-from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.layout import REPLICATE_AXES, MeshAxes, ParallelLayout
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.definition import Task
 
 _DTYPES = {1: torch.uint8, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 

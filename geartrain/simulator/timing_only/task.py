@@ -22,13 +22,13 @@ from geartrain.common.errors import TaskError
 from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import post_accumulate_grad_hooks, without_dispatch_modes
 from geartrain.common.torch_compat.introspection import has_backward_hooks, has_forward_hooks
+from geartrain.core.model.analysis.structure import Block
+from geartrain.core.shares import shard_range
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.definition import Task
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.simulator.timing_only.backward_recorder import GradState, RecordedBackwardCosts, record_backward_costs
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, Workload
-from geartrain.training.analysis.structure import Block
-from geartrain.training.shares import shard_range
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.definition import Task
 
 _DTYPES = {"fp64": torch.float64, "fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from itertools import pairwise
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.model.analysis.structure import Block
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Workload
-from geartrain.training.analysis.structure import Block
 
 
 def layers_by_block(workload: Workload) -> list[list[int]]:

@@ -13,7 +13,7 @@ from typing import Any
 
 from geartrain.common.op_cost import EmbeddingLookup
 from geartrain.common.option_strings import GivenOptions
-from geartrain.training.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
+from geartrain.core.model.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
 
 LinearInBatchSize = tuple[float, float]
 """A linear function of the batch size b, as `(fixed, per_sample)`: `fixed + b * per_sample`."""

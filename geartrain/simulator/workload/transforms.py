@@ -15,8 +15,8 @@ from functools import lru_cache
 from itertools import accumulate
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.core.model.analysis.structure import Block
 from geartrain.simulator.workload.spec import Kernel, Layer, LinearInBatchSize, PeakMemory, StepMemory, Workload
-from geartrain.training.analysis.structure import Block
 
 DTYPES = ("fp32", "tf32", "bf16", "fp16", "bf16_mixed", "fp16_mixed")
 CHECKPOINTING_MODES = ("none", "blocks", "all")

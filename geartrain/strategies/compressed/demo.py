@@ -10,17 +10,17 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from geartrain.checkpoint.resharding import reshard_exchange_state
 from geartrain.comm.codecs.base import at_least_fp32, nan_if_nonfinite, pack_bytes, unpack_bytes
 from geartrain.comm.codecs.dct import DCTTopK
 from geartrain.common.compute_accounting import cache_op_costs
 from geartrain.common.torch_compat import all_gather_single, mark_optimizer_stepped
-from geartrain.training.checkpoint.resharding import reshard_exchange_state
-from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.hooks import TaskLoop
-from geartrain.training.core.strategy import Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Count, Momentum, Positive
-from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
-from geartrain.training.user_loop.optimizer_wrapper import unwrap_optimizer
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.hooks import TaskLoop
+from geartrain.core.optim.optimizer_wrapper import unwrap_optimizer
+from geartrain.core.options.fields import AccumulationOptions, Count, Momentum, Positive
+from geartrain.core.strategy import Paper, Requirements, Strategy
+from geartrain.core.strategy_api import Context, StepHooks, Task, TrainingLoop
 
 _ADAM_LR = 0.001  # PyTorch's default
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geartrain.comm.exchange_options import CodecOption, ExchangeName
+from geartrain.core.options.fields import Proportion
+from geartrain.core.strategy import Paper
 from geartrain.strategies.compressed.preset import DDPPreset
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Proportion
 
 
 @dataclass(frozen=True, kw_only=True)

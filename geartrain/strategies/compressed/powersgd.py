@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geartrain.comm.exchange_options import CodecOption
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper
 from geartrain.strategies.compressed.preset import DDPPreset
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)

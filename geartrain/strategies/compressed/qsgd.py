@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from geartrain.comm.exchange_options import CodecOption, ExchangeName
+from geartrain.core.options.fields import Range
+from geartrain.core.strategy import Paper
 from geartrain.strategies.compressed.preset import DDPPreset
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Range
 
 
 @dataclass(frozen=True, kw_only=True)

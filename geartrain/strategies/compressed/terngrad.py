@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geartrain.comm.exchange_options import CodecOption
+from geartrain.core.strategy import Paper
 from geartrain.strategies.compressed.preset import DDPPreset
-from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)

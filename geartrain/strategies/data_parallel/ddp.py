@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
 from geartrain.common.parts import load_entry_point
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.core.options.fields import Range, Size
+from geartrain.core.strategy import OnResize, Paper, Requirements, Roles, TrainingEffect
 from geartrain.strategies.checkpointing import CheckpointingStrategy
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.strategy import OnResize, Paper, Requirements, Roles, TrainingEffect
-from geartrain.training.core.strategy_options import Range, Size
 
 if TYPE_CHECKING:
     from torch import nn
 
     from geartrain.comm.gradients.sparse_rows import SparseRows
-    from geartrain.training.core.exchange_timer import StepSplit
-    from geartrain.training.strategy_api import (
+    from geartrain.core.exchange_timer import StepSplit
+    from geartrain.core.strategy_api import (
         Context,
         Service,
         StepHooks,
@@ -179,7 +179,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         return self.is_lossless and not self.delay
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        from geartrain.training.checkpoint.resharding import reshard_exchange_state
+        from geartrain.checkpoint.resharding import reshard_exchange_state
 
         if self.is_lossless:
             return super().reshard_state(states, rank, num_workers)
@@ -200,7 +200,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.comm.gradients.ddp_hooks import DDPHooks
-        from geartrain.training.core.hooks import NoOpHooks, TaskLoop
+        from geartrain.core.hooks import NoOpHooks, TaskLoop
 
         self._reject_checkpointing_in_attach()
         sparse_rows = self._sparse_rows(loop)
@@ -229,7 +229,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         """Return what reduces the gradients of `sparse=True` embeddings, or None if the model has none."""
         import torch
 
-        from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients, reject_sparse_gradients
+        from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradients, reject_sparse_gradients
 
         if self.needs_dense_gradients:
             reject_sparse_gradients(loop.model, str(self))

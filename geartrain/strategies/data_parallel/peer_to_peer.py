@@ -17,14 +17,12 @@ from geartrain.comm.gradients.sharded_optimizer import (
     shard_layout,
     sum_in_fixed_order,
 )
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
-from geartrain.training.core.optimizer_scope import OptimizerScope
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions
-from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.core.worker import FULL_ACCESS
-from geartrain.training.strategy_api import (
+from geartrain.core.gradients.buckets import BucketLayout, GradientBuckets, flatten_parameters
+from geartrain.core.gradients.task_backward import TaskBackward
+from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.options.fields import AccumulationOptions
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_api import (
     Batches,
     BucketExchange,
     Context,
@@ -37,6 +35,8 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.core.worker import FULL_ACCESS
+from geartrain.strategies.data_parallel.ddp import DDP
 
 MAX_PAIRWISE_WORKERS = 1000
 """Largest worker count for which the cost model times the message of each worker pair separately.

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.strategy import Requirements, Roles
 from geartrain.strategies.data_parallel.ddp import DDP, WholeModelStrategy
-from geartrain.training.core.strategy import Requirements, Roles
 
 if TYPE_CHECKING:
-    from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
+    from geartrain.core.strategy_api import Context, StepHooks, Task, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +44,7 @@ class Single(WholeModelStrategy):
         return batch
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        from geartrain.training.strategy_api import NoOpHooks
+        from geartrain.core.strategy_api import NoOpHooks
 
         require_single_worker(ctx.num_workers)
         self._reject_checkpointing_in_attach()

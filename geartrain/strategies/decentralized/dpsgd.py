@@ -45,13 +45,12 @@ from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS
 from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.strategies.checkpointing import CheckpointingStrategy
-from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
-from geartrain.training.core.job_shape import JobShape
-from geartrain.training.core.stateful import Stateful
-from geartrain.training.core.strategy import OnResize, Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Proportion
-from geartrain.training.strategy_api import (
+from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
+from geartrain.core.job_shape import JobShape
+from geartrain.core.options.fields import Count, Proportion
+from geartrain.core.stateful import Stateful
+from geartrain.core.strategy import OnResize, Paper, Requirements, Strategy
+from geartrain.core.strategy_api import (
     Batch,
     Batches,
     BucketExchange,
@@ -63,6 +62,7 @@ from geartrain.training.strategy_api import (
     TaskWorker,
     TrainingLoop,
 )
+from geartrain.strategies.checkpointing import CheckpointingStrategy
 
 
 @dataclass(frozen=True, kw_only=True)

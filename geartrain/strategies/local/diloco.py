@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper
 from geartrain.strategies.local.local_sgd import LocalSGD, OuterOptimizerOption
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)

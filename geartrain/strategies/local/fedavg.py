@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geartrain.comm.exchange_options import ExchangeName
+from geartrain.core.strategy import Paper
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,9 +22,9 @@ from torch.optim import Optimizer
 
 from geartrain.comm.averaging.flat_tensors import FlatTensors, flat_tensors
 from geartrain.common.compute_accounting import cache_op_costs
+from geartrain.core.optim.hyperparameters import SCHEDULED_OPTIONS
+from geartrain.core.task.optimizer_mode import enter_train_mode
 from geartrain.strategies.local.slices import ParameterSlice
-from geartrain.training.core.hyperparameters import SCHEDULED_OPTIONS
-from geartrain.training.task.optimizer_mode import enter_train_mode
 
 OptimizerFactory = Callable[[list[Tensor]], Optimizer]
 

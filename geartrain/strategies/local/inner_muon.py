@@ -9,11 +9,11 @@ from torch import nn
 from torch.optim import Adam, AdamW, Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
-from geartrain.training.muon import MuonWithAdamW
+from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
+from geartrain.core.optim.muon import MuonWithAdamW
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    from geartrain.core.task.definition import Task
 
 
 def _has_transferable_options(optimizer: Optimizer) -> bool:

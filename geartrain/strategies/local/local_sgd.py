@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.checkpoint.resharding import reshard_exchange_state
 from geartrain.comm.averaging.flat_tensors import FlatTensors, flat_tensors
 from geartrain.comm.exchange.model_update import ModelClient
 from geartrain.comm.exchange.rounds import Contribution, FlatChannel, RoundRunner
@@ -24,6 +25,16 @@ from geartrain.comm.exchange.server import compresses_download
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.common.errors import IncompatibleComponents, StrategyError
+from geartrain.core.context import Context
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.hooks import NoOpHooks, StepHooks, TaskLoop, TrainingLoop
+from geartrain.core.optim.shardability import check_optimizer_shardable, is_optimizer_shardable
+from geartrain.core.options.fields import Count, Momentum, Positive, Range, UserClass
+from geartrain.core.options.user_part import UserPart
+from geartrain.core.pace import Pace
+from geartrain.core.strategy import OnLostWorker, Paper, Requirements, Roles
+from geartrain.core.task.optimizer_mode import has_eval_mode
+from geartrain.core.worker import Service
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.drift import DRIFT_LIMIT, DriftMonitor
@@ -38,21 +49,10 @@ from geartrain.strategies.local.replica_guard import ReplicaGuard
 from geartrain.strategies.local.server_model import OuterModel
 from geartrain.strategies.local.slices import ParameterSlice, split_evenly
 from geartrain.strategies.local.unequal_steps import change_scale
-from geartrain.training.checkpoint.resharding import reshard_exchange_state
-from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import NoOpHooks, StepHooks, TaskLoop, TrainingLoop
-from geartrain.training.core.pace import Pace
-from geartrain.training.core.shardability import check_optimizer_shardable, is_optimizer_shardable
-from geartrain.training.core.strategy import OnLostWorker, Paper, Requirements, Roles
-from geartrain.training.core.strategy_options import Count, Momentum, Positive, Range, UserClass
-from geartrain.training.core.user_part import UserPart
-from geartrain.training.core.worker import Service
-from geartrain.training.task.optimizer_mode import has_eval_mode
 
 if TYPE_CHECKING:
-    from geartrain.training.core.task_worker import TaskWorker
-    from geartrain.training.task.definition import Task
+    from geartrain.core.task.definition import Task
+    from geartrain.core.task_worker import TaskWorker
 
 logger = logging.getLogger(__name__)
 

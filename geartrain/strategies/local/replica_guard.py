@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat.introspection import tree_leaves
-from geartrain.training.core.finite import BufferGuard, is_finite
-from geartrain.training.core.hooks import TrainingLoop
+from geartrain.core.gradients.finite import BufferGuard, is_finite
+from geartrain.core.hooks import TrainingLoop
 
 
 class ReplicaGuard:

@@ -13,12 +13,12 @@ from geartrain.comm.averaging.flat_tensors import FlatTensors
 from geartrain.comm.codecs.random_k import draw_positions
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents
+from geartrain.core.options.fields import Count, Proportion
+from geartrain.core.strategy import Paper, Requirements
+from geartrain.core.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
 from geartrain.strategies.local.fragment import Fragment
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.strategies.local.offloaded_fragment import OffloadedFragment
-from geartrain.training.core.strategy import Paper, Requirements
-from geartrain.training.core.strategy_options import Count, Proportion
-from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
+from geartrain.core.options.fields import Count, Range
+from geartrain.core.strategy import Paper
 from geartrain.strategies.local.diloco import DiLoCo
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count, Range
 
 
 @dataclass(frozen=True, kw_only=True)

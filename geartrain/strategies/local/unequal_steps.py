@@ -13,8 +13,8 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
-from geartrain.training.core.context import Context
-from geartrain.training.core.membership import Members
+from geartrain.core.context import Context
+from geartrain.core.membership import Members
 
 _MAX_GAIN = 1.5
 """Bounds the sum of the changes' factors. Where the workers converge within a period, a sum of 2 would diverge."""

@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.input_files import read_json, read_text, record_input_file
+from geartrain.core.framework import FrameworkSpec
+from geartrain.core.options.fields import option_types
+from geartrain.core.strategy_parser import parse_options
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.training.core.strategy_options import option_types
-from geartrain.training.core.strategy_parser import parse_options
 
 _ValueT = TypeVar("_ValueT")
 _MAX_NESTING_DEPTH = 4

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.strategy import Paper
 from geartrain.strategies.model_parallel.preset import ShardedPreset
 from geartrain.strategies.options import ReshardOptions
-from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,12 +6,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.framework import FrameworkSpec
+from geartrain.core.job_shape import JobShape
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.training.core.job_shape import JobShape
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count
 
 if TYPE_CHECKING:
     pass

@@ -10,6 +10,28 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.framework import EAGER, FrameworkSpec
+from geartrain.core.job_shape import JobShape
+from geartrain.core.layout import (
+    BlockPlan,
+    CommOverlap,
+    MixedPrecision,
+    ParallelLayout,
+    PipelineScheduleName,
+    check_parallel_degrees,
+)
+from geartrain.core.options.fields import Count, Size
+from geartrain.core.options.formatting import unnest_options
+from geartrain.core.strategy import (
+    OnResize,
+    Paper,
+    Requirements,
+    Roles,
+    Strategy,
+    TrainingEffect,
+    check_supports_sharded_replicas,
+    is_sharding_invariant,
+)
 from geartrain.strategies.model_parallel.layout.options import (
     expand_mesh_sub_axes,
     factorize_mesh_axis,
@@ -29,33 +51,11 @@ from geartrain.strategies.options import (
     ReshardOptions,
     TensorParallelOptions,
 )
-from geartrain.training.core.framework import EAGER, FrameworkSpec
-from geartrain.training.core.job_shape import JobShape
-from geartrain.training.core.strategy import (
-    OnResize,
-    Paper,
-    Requirements,
-    Roles,
-    Strategy,
-    TrainingEffect,
-    check_supports_sharded_replicas,
-    is_sharding_invariant,
-)
-from geartrain.training.core.strategy_format import unnest_options
-from geartrain.training.core.strategy_options import Count, Size
-from geartrain.training.layout import (
-    BlockPlan,
-    CommOverlap,
-    MixedPrecision,
-    ParallelLayout,
-    PipelineScheduleName,
-    check_parallel_degrees,
-)
 
 if TYPE_CHECKING:
-    from geartrain.training.core.context import Context
-    from geartrain.training.core.worker import Service, Worker
-    from geartrain.training.task.definition import Task
+    from geartrain.core.context import Context
+    from geartrain.core.task.definition import Task
+    from geartrain.core.worker import Service, Worker
 
 _MICROBATCHES_PER_STAGE = 4
 """Default cap on the micro-batches per pipeline stage. It keeps the 1F1B bubble below a fifth of a step."""
@@ -70,7 +70,7 @@ def limit_microbatches(count: int, samples: Sequence[int], task: Task | None) ->
         return count
     from torch import nn
 
-    from geartrain.training.task.model_cache import cached_meta_model
+    from geartrain.core.task.model_cache import cached_meta_model
 
     needs_pairs = any(isinstance(module, nn.BatchNorm1d) for module in cached_meta_model(task).modules())
     return pairs if needs_pairs else count

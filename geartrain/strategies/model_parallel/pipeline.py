@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from geartrain.core.job_shape import JobShape
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper, Requirements
 from geartrain.strategies.model_parallel.layout.pipeline_actions import choose_num_microbatches
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages, limit_microbatches
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
-from geartrain.training.core.job_shape import JobShape
-from geartrain.training.core.strategy import Paper, Requirements
-from geartrain.training.core.strategy_options import Count
 
 if TYPE_CHECKING:
     pass

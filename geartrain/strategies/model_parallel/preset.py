@@ -8,16 +8,16 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from geartrain.core.job_shape import JobShape
+from geartrain.core.options.fields import AccumulationOptions, Count, option_types
+from geartrain.core.strategy import Roles
 from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Parallel
 from geartrain.strategies.options import PrefetchOptions
-from geartrain.training.core.job_shape import JobShape
-from geartrain.training.core.strategy import Roles
-from geartrain.training.core.strategy_options import AccumulationOptions, Count, option_types
 
 if TYPE_CHECKING:
-    from geartrain.training.core.context import Context
-    from geartrain.training.core.worker import Service, Worker
-    from geartrain.training.task.definition import Task
+    from geartrain.core.context import Context
+    from geartrain.core.task.definition import Task
+    from geartrain.core.worker import Service, Worker
 
 _SINGLE_WORKER_OPTIONS = (
     "num_microbatches",

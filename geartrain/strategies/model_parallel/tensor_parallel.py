@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.options.fields import AccumulationOptions
+from geartrain.core.strategy import Paper
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import AccumulationOptions
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from geartrain.core.strategy import Paper
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.preset import ShardedPreset
-from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)

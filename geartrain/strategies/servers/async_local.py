@@ -12,16 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
-from geartrain.strategies.servers.asynchronous import (
-    AsyncServerClient,
-    AsyncServerConfig,
-    AsyncServerService,
-    build_flat_model,
-)
-from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
-from geartrain.training.core.strategy_options import AccumulationOptions
-from geartrain.training.strategy_api import (
+from geartrain.core.options.fields import AccumulationOptions
+from geartrain.core.strategy_api import (
     Context,
     Count,
     Roles,
@@ -34,6 +26,14 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
+from geartrain.strategies.servers.asynchronous import (
+    AsyncServerClient,
+    AsyncServerConfig,
+    AsyncServerService,
+    build_flat_model,
+)
+from geartrain.strategies.servers.asynchronous_strategy import single_server_roles
 
 
 class ServerRule(Stateful, ABC):

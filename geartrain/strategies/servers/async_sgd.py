@@ -8,12 +8,12 @@ from typing import Literal
 
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
 from geartrain.common.errors import StrategyError
+from geartrain.core.optim.hyperparameters import sgd_momentum
+from geartrain.core.options.fields import Count
+from geartrain.core.strategy import Paper
+from geartrain.core.strategy_api import Stateful
 from geartrain.strategies.servers.asynchronous import AsyncServerConfig, ServerOptimizer, StalePolicy
 from geartrain.strategies.servers.asynchronous_strategy import AsyncServerStrategy
-from geartrain.training.core.hyperparameters import sgd_momentum
-from geartrain.training.core.strategy import Paper
-from geartrain.training.core.strategy_options import Count
-from geartrain.training.strategy_api import Stateful
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -38,13 +38,13 @@ from geartrain.comm.collectives.groups import new_world_group
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.gradients.sharded_optimizer import shard_layout
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
-from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.core.worker import FROZEN_ACCESS, Service, StepResult, Worker
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.definition import Task
+from geartrain.core.context import Context
+from geartrain.core.gradients.buckets import BucketLayout, GradientBuckets, flatten_parameters
+from geartrain.core.gradients.task_backward import TaskBackward
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.definition import Task
+from geartrain.core.worker import FROZEN_ACCESS, Service, StepResult, Worker
 
 StalePolicy = Literal["drop", "block"]
 

@@ -8,6 +8,13 @@ from collections.abc import Sequence
 import torch
 
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer
+from geartrain.core.context import Context
+from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.options.fields import AccumulationOptions, Count
+from geartrain.core.services import ServicePlacement
+from geartrain.core.strategy import Roles, Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.worker import Service, Worker
 from geartrain.strategies.servers.asynchronous import (
     AsyncServerConfig,
     AsyncServerService,
@@ -16,13 +23,6 @@ from geartrain.strategies.servers.asynchronous import (
     ServerOptimizer,
     build_flat_model,
 )
-from geartrain.training.core.context import Context
-from geartrain.training.core.optimizer_scope import OptimizerScope
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Roles, Strategy
-from geartrain.training.core.strategy_options import AccumulationOptions, Count
-from geartrain.training.core.worker import Service, Worker
-from geartrain.training.task.definition import Task
 
 
 def single_server_roles() -> Roles:

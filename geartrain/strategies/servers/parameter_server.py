@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.options.fields import RankCount, Size
+from geartrain.core.services import ServicePlacement
+from geartrain.core.strategy import Roles
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.strategies.servers.partition import ServerPartition
 from geartrain.strategies.servers.synchronous_strategy import SyncServerStrategy
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.core.strategy import Roles
-from geartrain.training.core.strategy_options import RankCount, Size
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,13 +15,13 @@ from geartrain.comm.gradients.shards import (
     shard_sizes,
     tensor_indices_per_shard,
 )
-from geartrain.training.core.optimizer_scope import OptimizerScope
-from geartrain.training.shares import even_split_offsets
+from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.shares import even_split_offsets
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from geartrain.training.core.buckets import BucketLayout
+    from geartrain.core.gradients.buckets import BucketLayout
 
 PartitionFn = Callable[[Sequence[int], int], "ServerPartition"]
 """Function that splits a model across parameter servers, given each tensor's numel and the bytes per element."""
@@ -55,7 +55,7 @@ class ServerPartition:
 
     @classmethod
     def from_model(cls, model: nn.Module, partition_fn: PartitionFn) -> ServerPartition:
-        from geartrain.training.core.buckets import trainable_parameters
+        from geartrain.core.gradients.buckets import trainable_parameters
 
         parameters = trainable_parameters(model)
         return partition_fn([parameter.numel() for parameter in parameters], parameters[0].element_size())
@@ -131,7 +131,7 @@ class ServerPartition:
     def layout(self, model: nn.Module) -> BucketLayout:
         """Return a flat layout of the model's parameters with one bucket per chunk."""
         from geartrain.comm.gradients.sharded_optimizer import shard_layout
-        from geartrain.training.core.buckets import BucketLayout
+        from geartrain.core.gradients.buckets import BucketLayout
 
         parameters = shard_layout(model, self.num_servers, self.mode).parameters
         return BucketLayout(parameters, tuple(itertools.accumulate(self.sizes, initial=0)))

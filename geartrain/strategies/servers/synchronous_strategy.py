@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from geartrain.comm.exchange_options import CodecOptions
 from geartrain.common.errors import IncompatibleComponents
+from geartrain.core.layout import ActivationCheckpoint
+from geartrain.core.options.fields import AccumulationOptions, Count
+from geartrain.core.strategy import OnResize, Strategy, TrainingEffect
 from geartrain.strategies.servers.partition import ServerPartition
-from geartrain.training.core.strategy import OnResize, Strategy, TrainingEffect
-from geartrain.training.core.strategy_options import AccumulationOptions, Count
-from geartrain.training.layout import ActivationCheckpoint
 
 if TYPE_CHECKING:
     from geartrain.comm.exchange.parts import ExchangeParts
-    from geartrain.training.strategy_api import Context, Service, Task, Worker
+    from geartrain.core.strategy_api import Context, Service, Task, Worker
 
 
 class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
@@ -56,7 +56,7 @@ class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
         return "own" if self.has_codec_options else "equal"
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        from geartrain.training.checkpoint.resharding import reshard_residuals
+        from geartrain.checkpoint.resharding import reshard_residuals
 
         if not self.has_codec_options:
             return super().reshard_state(states, rank, num_workers)
@@ -70,7 +70,7 @@ class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
     def check_task(self, task: Task, num_workers: int) -> None:
         import torch
 
-        from geartrain.training.core.shardability import check_optimizer_shardable
+        from geartrain.core.optim.shardability import check_optimizer_shardable
 
         if self.has_codec_options and task.autocast == torch.float16:
             raise IncompatibleComponents(
@@ -81,7 +81,7 @@ class SyncServerStrategy(AccumulationOptions, CodecOptions, Strategy):
         check_optimizer_shardable(task.build_optimizer(model), scope, str(self))
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        from geartrain.training.core.optimizer_step import blocked_overlap_warnings
+        from geartrain.core.optim.optimizer_step import blocked_overlap_warnings
 
         partition = ServerPartition.from_model(task.build_model(0), self.make_partition)
         if len(partition.sizes) == 1:  # A single chunk has nothing to overlap with.

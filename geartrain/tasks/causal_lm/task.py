@@ -17,14 +17,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from geartrain.common.errors import TaskError
 from geartrain.common.input_files import read_text, record_input_file
 from geartrain.common.parts import load_entry_point
+from geartrain.core.task.deferred_init import DeferredInitModel
+from geartrain.core.task.definition import Task
+from geartrain.core.task.large_model import lazy_model, should_load_lazily
 from geartrain.tasks.causal_lm.documents import Document, load_documents
 from geartrain.tasks.causal_lm.packing import IGNORE_INDEX, PackedSequences, pack, separates_documents
 from geartrain.tasks.causal_lm.quantization import nf4_loading_options, prepare_quantized_layers
 from geartrain.tasks.downloads import no_progress_bars
 from geartrain.tasks.hf_config_file import load_transformers_config
-from geartrain.training.task.deferred_init import DeferredInitModel
-from geartrain.training.task.definition import Task
-from geartrain.training.task.large_model import lazy_model, should_load_lazily
 
 _DEFAULT_SEQ_LEN = 1024
 _EVAL_FRACTION = 0.05

@@ -10,9 +10,9 @@ from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.comm.collectives.registry import get_all_reduce
 from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.comm.collectives.tree import tree_broadcast, tree_reduce
+from geartrain.core.context import Context
+from geartrain.core.shares import even_split_offsets
 from geartrain.simulator.network.p2p_collectives import P2P_ALGORITHMS
-from geartrain.training.core.context import Context
-from geartrain.training.shares import even_split_offsets
 
 
 @dataclass(frozen=True)

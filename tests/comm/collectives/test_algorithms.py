@@ -8,13 +8,13 @@ import torch
 from geartrain.comm.collectives.registry import ALL_REDUCES, get_all_reduce
 from geartrain.comm.collectives.topology import build_hierarchy
 from geartrain.common.errors import UnknownNameError
+from geartrain.core.shares import even_split_offsets
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.network.collectives import plan_collective
 from geartrain.simulator.network.p2p_collectives import P2P_ALGORITHMS, p2p_traffic
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.step_cost import Traffic
-from geartrain.training.shares import even_split_offsets
 from tests.comm.collectives.programs import CollectiveProgram, every_case, make_input
 
 CLUSTER = load_cluster("ethernet-10g")

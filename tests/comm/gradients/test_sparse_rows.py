@@ -13,7 +13,7 @@ import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.simulator.cluster import InjectedFault
 from geartrain.strategies import parse
-from tests.training.loops import CLUSTER, run
+from tests.trainer.loops import CLUSTER, run
 
 TOKENS = torch.randint(12, (32, 2), generator=torch.Generator().manual_seed(0))
 SIMULATED = {"workers": 3, "batch": 8, "steps": 4, "engine": "simulated", "cluster": "ethernet-10g"}

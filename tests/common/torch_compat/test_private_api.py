@@ -28,10 +28,10 @@ from geartrain.common.torch_compat import (
     reduce_op_name,
 )
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups, wrap_new_groups
+from geartrain.core.context import Context
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.simulated.torch_version import check_torch_version
-from geartrain.training.core.context import Context
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = load_cluster("ethernet-10g")

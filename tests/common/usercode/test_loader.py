@@ -9,7 +9,7 @@ def test_task_file_imports_its_neighbors_also_in_another_process(tmp_path, monke
     monkeypatch.setattr(sys, "path", list(original_path))
     (tmp_path / "neighbor_model.py").write_text("import torch\n\nclass Net(torch.nn.Module): pass")
     (tmp_path / "mine.py").write_text(
-        "from neighbor_model import Net\nfrom tests.training.task.parts import make_task\ntask = make_task(model=Net)"
+        "from neighbor_model import Net\nfrom tests.core.task.parts import make_task\ntask = make_task(model=Net)"
     )
     payload = pickle.dumps(get_task(f"{tmp_path}/mine.py:task"))
 

@@ -8,6 +8,9 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.papers.abs_sgd.method import ABSSGD
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
@@ -20,10 +23,7 @@ from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.tasks.digits import Digits
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.harness import train
 from tests.conformance.tasks import InfiniteLossTask, IntegerGradTask
 from tests.strategies import quadratic

@@ -2,14 +2,14 @@
 
 import pytest
 
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.simulator.cluster import LinkSpec, Star
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.emulated.engine import EmulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.simulator.emulated.support import cluster
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]

@@ -13,6 +13,8 @@ from torch import nn
 from geartrain.comm.averaging import gossip_graphs
 from geartrain.comm.averaging.mixing import Mixing
 from geartrain.common.errors import NonFiniteLossError, RankFailed, StrategyError
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
 from geartrain.papers.ad_psgd_spectral.method import ADPSGD, exchange_time
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides, Straggler
@@ -24,9 +26,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.decentralized.dpsgd import DPSGD, MixingSchedule
 from geartrain.tasks.digits import Digits
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, run, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask

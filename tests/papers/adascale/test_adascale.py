@@ -8,19 +8,19 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.attach import attach
+from geartrain.attach.attach import attach
+from geartrain.checkpoint.files import latest_checkpoint
+from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
 from geartrain.papers.adascale.method import AdaScale, GainEstimator
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.checkpoint.files import latest_checkpoint
-from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.harness import plain_loop, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 

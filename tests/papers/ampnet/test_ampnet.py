@@ -20,7 +20,7 @@ from geartrain.papers.ampnet.placement import SubmodulePlacement
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop
 

@@ -17,7 +17,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.servers import asynchronous
 from geartrain.tasks.digits import Digits
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.tasks import CurveFitTask
 

@@ -16,7 +16,7 @@ from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.cases import real_engine
 from tests.conformance.tasks import CurveFitTask

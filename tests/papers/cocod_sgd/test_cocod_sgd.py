@@ -4,6 +4,7 @@ import pytest
 import torch
 
 import geartrain as gt
+from geartrain.core.shares import split_proportionally
 from geartrain.simulator.cluster import Overrides
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
@@ -12,7 +13,6 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.shares import split_proportionally
 from tests.strategies.non_iid import train
 from tests.strategies.quadratic import Quadratic, history, plain_trajectory
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, wait_times, workload

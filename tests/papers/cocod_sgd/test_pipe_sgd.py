@@ -12,14 +12,14 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.harness import StepRunner, run, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 from tests.engines import real_engine
 from tests.strategies.local.test_local_updates import SomeUnused
 from tests.strategies.quadratic import Quadratic, history
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
-from tests.training.loops import CLUSTER
+from tests.trainer.loops import CLUSTER
 
 UNEQUAL = Quadratic(weights=(1 / 6, 2 / 6, 3 / 6), momentum=0.5, decay=0.01)
 

@@ -24,6 +24,8 @@ from geartrain.comm.exchange.gtop_k import GTopKTree
 from geartrain.comm.exchange.parts import CODECS, ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer
 from geartrain.common.errors import IncompatibleComponents, StrategyError
+from geartrain.core.trace.step_times import mean_step_statistics
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.papers.comm_survey.mg_wfbp.tensor_fusion import fuse_tensors
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
@@ -35,9 +37,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.compressed.powersgd import PowerSGD
 from geartrain.tasks.digits import Digits
-from geartrain.training.trace.step_times import mean_step_statistics
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, run, train
 from tests.conformance.tasks import CurveFitTask, DigitsWithLR, IntegerGradTask

@@ -11,6 +11,7 @@ from torch import nn
 from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place, ring_all_reduce
 from geartrain.common.errors import NonFiniteLossError, RunError, StrategyError
+from geartrain.core.task.definition import Task
 from geartrain.papers.dear.cost import DeARBucketTimes, estimate_step_time
 from geartrain.papers.dear.method import DeAR
 from geartrain.simulator.cluster.files import load_cluster
@@ -22,9 +23,8 @@ from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
-from geartrain.training.early_stopping import StoppingTargets
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.early_stopping import StoppingTargets
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask

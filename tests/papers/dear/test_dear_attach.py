@@ -9,7 +9,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.cases import real_engine
 from tests.papers.dear.test_dear import equal
-from tests.training.loops import CLUSTER, UserLoop, data, uneven
+from tests.trainer.loops import CLUSTER, UserLoop, data, uneven
 
 GROUPS = ["dear:modules_per_bucket=1", "dear", "dear:modules_per_bucket=2,exchange=ring", "bytescheduler"]
 

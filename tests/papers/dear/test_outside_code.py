@@ -2,7 +2,7 @@
 
 import pytest
 
-from geartrain.training.core.bucket_plan import group_consecutive_by_size
+from geartrain.core.gradients.bucket_plan import group_consecutive_by_size
 from tests.papers.outside.inputs import predictions
 from tests.papers.outside.recorded import recorded
 from tests.papers.outside.training import FLOAT64, sgd, train

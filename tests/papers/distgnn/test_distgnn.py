@@ -16,7 +16,7 @@ from geartrain.papers.shared.graph.networks import import_graph_library
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step
 from tests.graphs import SIMULATED, assert_matches_plain_loop, random_graph, tiny_graph_task
 

@@ -6,13 +6,13 @@ from itertools import pairwise
 import pytest
 import torch
 
+from geartrain.core.task.batch import Batch
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import run_on_meta_tensors
 from geartrain.strategies import parse
-from geartrain.training.task.batch import Batch
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import StepRunner, run, sent_per_step
 from tests.conformance.tasks import CurveFitTask

@@ -17,8 +17,8 @@ from geartrain.common.errors import (
     TaskError,
     UnknownNameError,
 )
+from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.tasks.registry import get_task
-from geartrain.training.task.evaluation import evaluate_metrics
 from tests.item_tasks import ID_STRIDE, ClickModel, ItemTower, click_data, click_loss, tiny_item_task
 
 STEPS = 10

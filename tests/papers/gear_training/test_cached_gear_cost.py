@@ -11,6 +11,10 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
+from geartrain.compare.search.candidate import Candidate
+from geartrain.compare.search.exact import TimeEstimate
+from geartrain.compare.search.shortlist import shortlist
+from geartrain.compare.search.space import StepPredictor, list_families
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache
 from geartrain.papers.gear_training.cached_gear.cost import expected_items
 from geartrain.papers.gear_training.experiment import CLUSTER
@@ -20,10 +24,6 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
-from geartrain.tuning.search.candidate import Candidate
-from geartrain.tuning.search.exact import TimeEstimate
-from geartrain.tuning.search.shortlist import shortlist
-from geartrain.tuning.search.space import StepPredictor, list_families
 from tests.item_tasks import tiny_item_task
 
 NUM_ITEMS = 60

@@ -9,6 +9,7 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError
+from geartrain.core.task.batch import Batch
 from geartrain.papers.gear_training.schedule import MultiratePipelineSchedule
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.simulator.cluster.files import load_cluster
@@ -22,8 +23,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.step_cost import Traffic
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.task.batch import Batch
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, predicted_traffic, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, SequentialIntegerGradTask

@@ -9,9 +9,9 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.usercode.trust_policy import treat_code_as_untrusted
+from geartrain.compare.saved_task import check_saved_task_is_trusted
+from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.tasks.registry import get_task
-from geartrain.training.task.evaluation import evaluate_metrics
-from geartrain.tuning.compare.saved_task import check_saved_task_is_trusted
 
 IDS = torch.tensor([[4, 1, 4], [0, 1, 9]])
 

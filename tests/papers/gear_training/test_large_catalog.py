@@ -11,10 +11,10 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 import geartrain as gt
+from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.papers.gear_training.cached_gear import tables
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache
 from geartrain.papers.gear_training.item_encoder import DEFAULT_CHUNK_SIZE
-from geartrain.training.task.evaluation import evaluate_metrics
 
 NUM_ITEMS = 30
 BATCH = 4

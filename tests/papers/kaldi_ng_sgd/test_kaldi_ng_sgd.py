@@ -9,14 +9,14 @@ from torch import nn
 
 import geartrain
 from geartrain.common.errors import StrategyError
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.definition import Task
+from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.papers.kaldi_ng_sgd.natural_gradient import NaturalGradient, OnlineFisherEstimate
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.definition import Task
-from geartrain.training.task.sharded_batches import ShardedBatches
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import StepRunner, predicted_traffic, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask

@@ -8,11 +8,11 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.checks import ConformanceSuite
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.tasks.digits import Digits
-from geartrain.tuning.conformance.checks import ConformanceSuite
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, run, sent_per_step, train
 

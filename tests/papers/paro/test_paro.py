@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import geartrain as gt
+from geartrain.core.layout import CommOverlap, ParallelLayout
 from geartrain.papers.paro.method import PaROSharding
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
@@ -16,7 +17,6 @@ from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.execution.mesh_collectives import MeshAxisCollective
 from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProcessGroups
-from geartrain.training.layout import CommOverlap, ParallelLayout
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
 from tests.papers.shared.layout_searches import nodes_of, peak_bytes

@@ -12,7 +12,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.servers.partition import ServerPartition
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import train
 from tests.conformance.tasks import CurveFitTask

@@ -8,6 +8,8 @@ import pytest
 import torch
 from torch import nn
 
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
@@ -16,9 +18,7 @@ from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 B = 1.25e9
 ALPHA = 50e-6

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 import geartrain
 from geartrain.common.errors import RunError
+from geartrain.core.task.batch import Batch
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.task.batch import Batch
 from tests.strategies.quadratic import CLUSTER, Quadratic, QuadraticBatches, history, target
 
 

@@ -8,6 +8,7 @@ import pytest
 from scipy import stats
 
 import geartrain as gt
+from geartrain.compare.tuner import TuningScore
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.leaderboard import record, training, update
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard
@@ -28,7 +29,6 @@ from geartrain.papers.shared.leaderboard.training import CellTrainer
 from geartrain.papers.shared.leaderboard.update import update_cell, what_changed
 from geartrain.papers.standings import recorded_leaderboard
 from geartrain.strategies import parse
-from geartrain.tuning.tuner import TuningScore
 from tests.run_results import make_result
 
 BOARD = recorded_leaderboard()

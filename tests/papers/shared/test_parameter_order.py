@@ -3,8 +3,8 @@
 import torch
 from torch import nn
 
+from geartrain.core.gradients.bucket_plan import group_consecutive_by_size
 from geartrain.papers.shared.parameter_order import ForwardParameterUseTracker, parameters_per_module
-from geartrain.training.core.bucket_plan import group_consecutive_by_size
 
 
 def test_group_consecutive_respects_limits_and_keys():

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from geartrain.common.errors import RunError
+from geartrain.core.task.definition import Task
 from geartrain.papers.shared.image_task import Decay, ImageClassifier, ImageTask
 from geartrain.papers.shared.lab import Lab, TrainedRuns, TrainingJob
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.tasks.registry import get_task
-from geartrain.training.task.definition import Task
 from tests.run_results import make_result
 
 RECIPE = PaperRecipe(

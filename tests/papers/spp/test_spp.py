@@ -13,6 +13,8 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError, TaskError
+from geartrain.core.trace.step_times import mean_step_statistics
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.papers.shared.uneven_pipeline import cost, worker
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
@@ -38,10 +40,8 @@ from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 from geartrain.tasks.character_lm import CharacterLMTask
 from geartrain.tasks.digits import Digits
-from geartrain.training.early_stopping import StoppingTargets
-from geartrain.training.trace.step_times import mean_step_statistics
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.early_stopping import StoppingTargets
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import (
     CLUSTER,

@@ -18,7 +18,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import resume, train
 from tests.conformance.tasks import CurveFitTask

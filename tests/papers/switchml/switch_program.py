@@ -5,9 +5,9 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
+from geartrain.core.services import ServicePlacement
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.transport import LossyDatagramSocket, SwitchAllReduce, run_switch
-from geartrain.training.core.services import ServicePlacement
 
 SWITCH = (ServicePlacement("switch", "switch"),)
 

@@ -10,6 +10,8 @@ import pytest
 import typing_extensions
 
 import geartrain as gt
+from geartrain.auto.layout_search.candidate import PlanCandidate
+from geartrain.auto.layout_search.space import CandidateLayout
 from geartrain.planning.emit.registry import EMIT_TARGETS
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.job_length import length_in_tokens
@@ -18,8 +20,6 @@ from geartrain.planning.types import Plan, PlanRequest
 from geartrain.simulator.cluster import typical_cluster
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.analytical import predict
-from geartrain.tuning.layout_search.candidate import PlanCandidate
-from geartrain.tuning.layout_search.space import CandidateLayout
 from tests.planning.emit.launch import capture_launch, torchrun_launch
 
 # The frameworks warn of missing GPU libraries when they are imported.

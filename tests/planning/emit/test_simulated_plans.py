@@ -14,7 +14,7 @@ from functools import cache
 import pytest
 
 import geartrain as gt
-from geartrain.tuning.layout_search.space import CandidateLayout
+from geartrain.auto.layout_search.space import CandidateLayout
 
 # Traces differ slightly between PyTorch releases, so the plans use the release of the simulations.
 pytestmark = [pytest.mark.newest_torch, pytest.mark.filterwarnings("ignore")]

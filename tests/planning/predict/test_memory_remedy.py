@@ -4,7 +4,9 @@ import math
 
 import pytest
 
+from geartrain.auto.layout_search.candidate import fits_host_memory
 from geartrain.common.errors import StrategyError
+from geartrain.core.framework import FrameworkSpec
 from geartrain.planning.predict import memory_remedy
 from geartrain.planning.predict.memory_remedy import (
     accumulate_until_fit,
@@ -23,8 +25,6 @@ from geartrain.simulator.prediction.bottleneck_types import FitStep
 from geartrain.simulator.runs import arguments
 from geartrain.simulator.workload.spec import LoRASettings
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.training.core.framework import FrameworkSpec
-from geartrain.tuning.layout_search.candidate import fits_host_memory
 from tests.simulator.prediction.toy_setup import (
     GIBI,
     MEBI,

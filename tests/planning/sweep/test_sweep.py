@@ -6,7 +6,7 @@ import geartrain as gt
 from geartrain.common.errors import ConfigurationError, UnitError
 from geartrain.planning.sweep.summary import summarize_sweep
 from geartrain.simulator.cluster import load_cluster
-from tests.tuning.compare.test_targets import make_task
+from tests.compare.test_targets import make_task
 
 ALEXNET = {"workload": "alexnet", "cluster": "ethernet-10g"}
 

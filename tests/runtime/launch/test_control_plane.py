@@ -2,8 +2,8 @@
 
 import torch.distributed as dist
 
+from geartrain.core.requests import StepPassed
 from geartrain.runtime.launch.control_plane import StoreCoordinationLog
-from geartrain.training.requests import StepPassed
 
 
 def test_discarding_bounds_the_store_and_spares_a_reader_that_is_one_round_behind():

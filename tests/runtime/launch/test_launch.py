@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE
+from geartrain.core.task.fingerprint import CHANGED_DATA_NOTE
 from tests.runtime.launch.launching import free_port, srun
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]

@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.core.trace.rank_log import CommOp, RankLog
 from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.runtime.launch.node_discovery import NodeInfo, read_store_value
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.runtime.real.shared_memory import create_shared_tensor
-from geartrain.training.trace.rank_log import CommOp, RankLog
 
 
 class MakesFolder:

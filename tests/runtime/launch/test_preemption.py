@@ -12,9 +12,9 @@ import pytest
 import torch
 
 import geartrain as gt
+from geartrain.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from geartrain.common.errors import ConfigurationError, PreemptedError
 from geartrain.runtime.launch.signals import raise_on_signals, save_on_signals
-from geartrain.training.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from tests.runtime.launch.launching import ROOT, free_port
 
 TASK = f"{Path(__file__).with_name('signalled_task.py')}:task"

@@ -3,9 +3,9 @@
 import signal
 
 from geartrain.common.errors import RankFailed
+from geartrain.core.trace.rank_log import RankLog
 from geartrain.runtime.launch.rank_exits import LaunchOutcome
 from geartrain.runtime.launch.rank_process import ExitReport
-from geartrain.training.trace.rank_log import RankLog
 from tests.raising import raises_with
 
 

@@ -2,8 +2,8 @@
 
 import sys
 
+from geartrain.core.services import ServicePlacement
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.training.core.services import ServicePlacement
 from tests.runtime import programs
 
 if __name__ == "__main__":

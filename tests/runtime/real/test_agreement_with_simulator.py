@@ -4,11 +4,11 @@ from itertools import product
 
 import pytest
 
+from geartrain.core.services import ServicePlacement, default_nodes
 from geartrain.runtime.real.gloo_traffic import estimate_gloo_traffic
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.network.collectives import plan_collective
-from geartrain.training.core.services import ServicePlacement, default_nodes
 
 GLOO_PHASES = {
     "all_reduce": [("all_reduce", "ring")],

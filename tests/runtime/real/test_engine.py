@@ -11,11 +11,11 @@ import torch
 
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.seeding import derive_seed
+from geartrain.core.services import ServicePlacement
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.engine import RealEngineAdapter
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.trace.rank_log import RunRecord
 from tests.runtime import programs
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from geartrain.common.errors import NonFiniteLossError, RankFailed
+from geartrain.core.services import ServicePlacement
 from geartrain.runtime.launch.cleanup import ProcessIdentity
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.training.core.services import ServicePlacement
 from tests.raising import raises_with
 from tests.runtime import programs
 

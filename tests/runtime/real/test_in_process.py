@@ -17,8 +17,8 @@ import torch.distributed as dist
 import geartrain as gt
 from geartrain.common.errors import PreemptedError, RankFailed
 from geartrain.common.usercode.stack_frames import user_stack
+from geartrain.core.task.rng import peek_random_numbers
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.training.task.rng import peek_random_numbers
 from tests.raising import raises_with
 from tests.runtime.small_task import small_task
 

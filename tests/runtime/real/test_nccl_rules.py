@@ -10,10 +10,10 @@ import torch.distributed as dist
 
 from geartrain.common.torch_compat import add_group_to_world, make_gloo_group, make_prefix_store
 from geartrain.common.torch_compat.process_groups import coalesce_batches_of_forwarding_groups
+from geartrain.core.trace.rank_log import BlockedInterval, RankLog
 from geartrain.runtime.launch.cuda_timestamps import DeviceTimestamps
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.logging_process_group import RecordingGroup
-from geartrain.training.trace.rank_log import BlockedInterval, RankLog
 
 
 class FakeDevice:

@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional as F
 
+from geartrain.core.model.analysis.allocations import AllocationTracker
 from geartrain.simulator.capture.memory_tracker import upper_envelope
 from geartrain.simulator.memory import peak_bytes_at_batch_size
 from geartrain.simulator.models.tracing.tracer import trace_step
 from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
-from geartrain.training.analysis.allocations import AllocationTracker
 from tests.peak_memory import measure_peak_bytes, peak_live_bytes
 
 

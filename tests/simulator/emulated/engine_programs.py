@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.compute_accounting import untimed
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 SIZE = 4_000_000
 

@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from geartrain.common.tensor_trees import tensors_in
 from geartrain.common.torch_compat import DispatchMode
+from geartrain.core.task.definition import Task
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.costs.model import CostModel
@@ -22,7 +23,6 @@ from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
-from geartrain.training.task.definition import Task
 
 transformers = pytest.importorskip("transformers")
 

@@ -8,6 +8,7 @@ from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.framework import EAGER
 from geartrain.simulator.cluster import Placement, typical_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.costs.model import CostModel
@@ -18,7 +19,6 @@ from geartrain.simulator.graph.nodes import Subgraph
 from geartrain.simulator.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.framework import EAGER
 
 MODELS = ("llama3-8b", "llama3-8b:tuning=lora", "gpt2", "mixtral-8x7b", "resnet50")
 FRAMEWORKS = ("eager", "eager", "megatron", "megatron:dp_overlap=true", "torchtitan", "transformers", "nanotron")

@@ -7,11 +7,11 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from geartrain.core.layout import ParallelLayout
 from geartrain.simulator.cluster import Placement, load_cluster
 from geartrain.simulator.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.simulator.graph.nodes import MeshCollective, StageSend
 from geartrain.simulator.network.transfer_times import native_collective_cost, transfer_time
-from geartrain.training.layout import ParallelLayout
 from tests.simulator.network.concurrent import concurrent_collectives_time
 
 

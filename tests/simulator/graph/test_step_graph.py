@@ -6,6 +6,9 @@ from functools import cache
 import pytest
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.framework import parse_framework
+from geartrain.core.layout import BlockPlan, CommOverlap, ParallelLayout
+from geartrain.core.model.analysis.structure import Block
 from geartrain.simulator.cluster import Placement, load_cluster, parse_cluster
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.compute.parser import parse_compute
@@ -14,9 +17,6 @@ from geartrain.simulator.memory import total_bytes, worker_memory
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.simulator.workload.transforms import with_activation_checkpointing
-from geartrain.training.analysis.structure import Block
-from geartrain.training.core.framework import parse_framework
-from geartrain.training.layout import BlockPlan, CommOverlap, ParallelLayout
 
 LLAMA = "llama-7b:seq_len=128,num_layers=2,dtype=bf16_mixed,attention=fused"
 DP, MB = ("dp",), 10**6

@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
+from geartrain.compare.saved_task import check_saved_task_is_trusted
 from geartrain.simulator.models.hf_workloads import hf_workload
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.tasks.causal_lm.task import CausalLM
 from geartrain.tasks.hf_config_file import block_hf_hub_requests
-from geartrain.tuning.compare.saved_task import check_saved_task_is_trusted
 from tests.fuzzing.commands import QWEN2
 
 transformers = pytest.importorskip("transformers")

@@ -3,10 +3,10 @@
 import pytest
 
 from geartrain.common.op_cost import EmbeddingLookup
+from geartrain.core.model.analysis.structure import Block
 from geartrain.simulator.models import trace_cache as module
 from geartrain.simulator.models.trace_cache import cached_workload
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec, StepMemory, Workload
-from geartrain.training.analysis.structure import Block
 
 KERNEL = Kernel(
     op="aten.embedding.default",

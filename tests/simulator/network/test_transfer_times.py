@@ -2,11 +2,11 @@
 
 import pytest
 
+from geartrain.core.services import ServicePlacement
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.network.algorithms import COLLECTIVE_COST_FNS
 from geartrain.simulator.network.transfer_times import native_collective_cost
-from geartrain.training.core.services import ServicePlacement
 
 CLUSTER = load_cluster("ethernet-10g")
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from geartrain.training.strategy_api import StepHooks, Strategy
+from geartrain.core.strategy_api import StepHooks, Strategy
 from tests.simulator.prediction.toy_setup import FLOPS
 
 

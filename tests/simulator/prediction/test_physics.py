@@ -8,6 +8,7 @@ from hypothesis import reject
 from hypothesis import strategies as st
 
 import geartrain as gt
+from geartrain.auto.layout_search.base import LayoutSearch
 from geartrain.common.errors import ConfigurationError
 from geartrain.planning.predict.what_if import get_cluster_value, with_cluster_value
 from geartrain.simulator.cluster import typical_cluster
@@ -19,7 +20,6 @@ from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.prediction.simulated import simulate
 from geartrain.strategies import parse
 from geartrain.strategies.registry import general_strategies
-from geartrain.tuning.layout_search.base import LayoutSearch
 from tests.laws import law
 
 ROUNDING = 1e-9

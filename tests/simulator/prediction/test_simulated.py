@@ -3,6 +3,9 @@
 import pytest
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.strategy import Requirements
+from geartrain.core.trace.step_times import mean_step_statistics
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
@@ -12,9 +15,6 @@ from geartrain.simulator.prediction.simulated import run_on_meta_tensors, simula
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.strategies import general_strategies, parse
-from geartrain.training.core.strategy import Requirements
-from geartrain.training.trace.step_times import mean_step_statistics
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 from tests.conformance.cases import one_per_family
 from tests.simulator.prediction import toy_setup
 from tests.simulator.prediction.scripted_strategy import scripted

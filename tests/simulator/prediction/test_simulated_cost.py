@@ -6,6 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.strategy import Requirements
+from geartrain.core.trace.rank_log import RankLog, StepLogEntry
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
@@ -18,8 +20,6 @@ from geartrain.simulator.prediction.simulated_cost import (
 )
 from geartrain.simulator.step_cost import Traffic
 from geartrain.simulator.workload.spec import StepMemory
-from geartrain.training.core.strategy import Requirements
-from geartrain.training.trace.rank_log import RankLog, StepLogEntry
 from tests.simulator.prediction.scripted_strategy import scripted
 from tests.simulator.prediction.toy_setup import cluster, gpu_cluster, make_spec, mixed_cluster, workload
 

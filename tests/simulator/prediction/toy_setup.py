@@ -2,6 +2,9 @@
 
 from dataclasses import dataclass, replace
 
+from geartrain.core.framework import parse_framework
+from geartrain.core.model.analysis.structure import Block
+from geartrain.core.strategy import Strategy
 from geartrain.planning.predict.predict import PredictOptions
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.simulator.costs.model import CostModel
@@ -13,9 +16,6 @@ from geartrain.simulator.rank_memory import RankMemory
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec, TrainingRecipe, Workload
 from geartrain.strategies import parse
-from geartrain.training.analysis.structure import Block
-from geartrain.training.core.framework import parse_framework
-from geartrain.training.core.strategy import Strategy
 
 MEBI = 2**20
 GIBI = 2**30

@@ -10,12 +10,12 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.context import Context
+from geartrain.core.task.rng import fork_rng, including_generator_of, seed_rng
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.simulated.accelerator import AcceleratorOpCosts
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.core.context import Context
-from geartrain.training.task.rng import fork_rng, including_generator_of, seed_rng
 from tests.fake_cuda.processes import with_fake_gpu
 
 CLUSTER = load_cluster("ethernet-10g")

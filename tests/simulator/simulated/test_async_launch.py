@@ -14,7 +14,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.simulator.workload.spec import ParameterSpec, Workload
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.simulator.compute.test_device_profile import RELU, make_layer, profile
 
 CLUSTER = load_cluster("ethernet-10g")

@@ -15,15 +15,15 @@ from torch.utils.data import TensorDataset
 
 from geartrain.common.compute_accounting import run_with_cached_costs
 from geartrain.common.errors import RankFailed
+from geartrain.core.context import Context
+from geartrain.core.task.definition import Task
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.simulated import op_cost_cache
 from geartrain.simulator.simulated.compute_pool import ComputePool
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.core.context import Context
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")
 WORKERS = 4

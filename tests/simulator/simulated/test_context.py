@@ -9,11 +9,11 @@ import torch.distributed as dist
 
 from geartrain.comm.collectives.p2p import post_send
 from geartrain.common.errors import DeadlockError, RankFailed, RunError
+from geartrain.core.context import Context
+from geartrain.core.services import ServicePlacement
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.core.context import Context
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.trace.rank_log import RunRecord
 
 CLUSTER = load_cluster("ethernet-10g")
 LATENCY = 50e-6

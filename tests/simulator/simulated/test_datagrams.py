@@ -2,9 +2,9 @@
 
 import numpy as np
 
+from geartrain.core.services import ServicePlacement
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.core.services import ServicePlacement
 
 LATENCY = 50e-6
 BANDWIDTH = 10e9 / 8

@@ -18,12 +18,12 @@ import torch.distributed as dist
 
 import geartrain as gt
 from geartrain.common.errors import CollectiveMismatch, DeadlockError, RankFailed
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.compute.models import ConstantCompute
 from geartrain.simulator.simulated.discrete_event import scheduler
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.trace.rank_log import RunRecord
 from tests.raising import raises_with
 
 pytestmark = pytest.mark.timeout(60)

@@ -6,12 +6,12 @@ import pytest
 import torch
 
 import geartrain as gt
+from geartrain.checkpoint import dcp
+from geartrain.core.gatherings import Gathering, Gatherings
+from geartrain.core.requests import RequestSchedule
 from geartrain.simulator.simulated.comm_matching import PendingCollective, PendingMessage
 from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler
-from geartrain.training.checkpoint import dcp
-from geartrain.training.core.gatherings import Gathering, Gatherings
-from geartrain.training.requests import RequestSchedule
-from tests.training.task.parts import make_task
+from tests.core.task.parts import make_task
 
 
 def count_calls(monkeypatch, owner, name):

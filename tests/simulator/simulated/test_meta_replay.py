@@ -8,10 +8,13 @@ import torch
 from torch import Tensor, nn
 
 import geartrain as gt
-from geartrain.attach import attach
+from geartrain.attach.attach import attach
+from geartrain.auto.layout_search.base import LayoutSearch
+from geartrain.auto.strategy import Auto
 from geartrain.common.compute_accounting import copy_or_simulate_copy, untimed
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.torch_compat import post_accumulate_grad_hooks
+from geartrain.core.strategy import Requirements
 from geartrain.simulator.cluster import load_cluster, parse_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import Roofline
@@ -23,10 +26,7 @@ from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.strategy import Requirements
-from geartrain.training.trainer import Trainer
-from geartrain.tuning.auto.strategy import Auto
-from geartrain.tuning.layout_search.base import LayoutSearch
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance import cases
 
 STAR = load_cluster("ethernet-1g")

@@ -5,18 +5,18 @@ import math
 import pytest
 
 import geartrain as gt
+from geartrain.checkpoint.files import latest_checkpoint
+from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.common.errors import ConfigurationError, RankFailed
-from geartrain.run.measurements import global_losses
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.simulator.cluster import InjectedFault, RecoveryTimes, load_cluster
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.checkpoint.files import latest_checkpoint
-from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.early_stopping import StoppingTargets
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.early_stopping import StoppingTargets
+from geartrain.trainer.loop.trainer import Trainer
+from geartrain.trainer.run.measurements import global_losses
 from tests.conformance.tasks import CurveFitTask
 from tests.raising import raises_with
 

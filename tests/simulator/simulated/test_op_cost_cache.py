@@ -22,6 +22,8 @@ from geartrain.common.compute_accounting import (
     run_with_cached_costs,
 )
 from geartrain.common.op_cost import OpCost
+from geartrain.core.context import Context
+from geartrain.core.task.definition import Task
 from geartrain.simulator.capture.op_cost import OpCostCache
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
@@ -30,9 +32,7 @@ from geartrain.simulator.simulated import op_cost_cache
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
-from geartrain.training.core.context import Context
-from geartrain.training.task.definition import Task
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")
 ROUNDS = 4

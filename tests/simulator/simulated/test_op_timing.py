@@ -7,12 +7,12 @@ import torch
 
 from geartrain.common import compute_accounting
 from geartrain.common.op_cost import OpCost, host_device_copy_cost
+from geartrain.core.context import Context
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides, Straggler
 from geartrain.simulator.cluster.spec import Cluster
 from geartrain.simulator.compute.models import ConstantCompute, Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")  # V100s: 15.7 TFLOP/s in fp32, 900 GB/s
 FLOPS = 15.7e12

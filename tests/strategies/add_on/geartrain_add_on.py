@@ -7,9 +7,9 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain import Strategy, Task
-from geartrain.training.strategy_api import BucketExchange, Paper, Requirements, Size, bucketed_hooks
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.sharded_batches import ShardedBatches
+from geartrain.core.strategy_api import BucketExchange, Paper, Requirements, Size, bucketed_hooks
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.sharded_batches import ShardedBatches
 
 
 @dataclass(frozen=True, kw_only=True)

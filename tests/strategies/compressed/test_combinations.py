@@ -8,13 +8,13 @@ import torch
 import geartrain as gt
 from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.exchange.reducer import create_reducer
+from geartrain.core.membership import Members, Membership
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedContext
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
-from geartrain.training.core.membership import Members, Membership
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import CurveFitTask

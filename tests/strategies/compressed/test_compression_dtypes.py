@@ -14,11 +14,11 @@ from geartrain.comm.exchange.all_reduce import AllReduce
 from geartrain.comm.exchange.gtop_k import GTopKTree
 from geartrain.comm.exchange.parts import CODECS
 from geartrain.common.errors import NonFiniteLossError
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.definition import Task
+from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.strategies import parse
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.definition import Task
-from geartrain.training.task.sharded_batches import ShardedBatches
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, resume, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask

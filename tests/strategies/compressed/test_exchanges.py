@@ -9,7 +9,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.comm.collectives.test_times import STAR, make_cluster
 from tests.papers.ps_p2p_ring.test_ps_p2p_ring import LinearStackTask, step_time
 

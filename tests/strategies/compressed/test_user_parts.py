@@ -10,12 +10,12 @@ import geartrain as gt
 from geartrain.cli.argument_checks import check_arguments
 from geartrain.comm.exchange.parts import CODECS
 from geartrain.common.errors import ConfigurationError
+from geartrain.compare.conformance.parts import check_aggregator, check_codec
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
 from geartrain.strategies.registry import parse_list
-from geartrain.tuning.conformance.parts import check_aggregator, check_codec
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import CurveFitTask

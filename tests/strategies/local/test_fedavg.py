@@ -15,7 +15,7 @@ from tests.conformance.harness import CLUSTER, StepRunner, run
 from tests.conformance.tasks import CurveFitTask
 from tests.engines import real_engine
 from tests.strategies.round_timing import BATCH, cluster, round_time, workload
-from tests.training.test_rounds import regression, step_time, train, weights
+from tests.trainer.loop.test_rounds import regression, step_time, train, weights
 
 WORKERS = 3
 SIZES = (3, 3, 2)

@@ -17,12 +17,12 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.harness import StepRunner, run, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 from tests.strategies.quadratic import Quadratic, history, plain_trajectory, target
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
-from tests.training.loops import CLUSTER
+from tests.trainer.loops import CLUSTER
 
 ALL = [
     "local_sgd:period=2",

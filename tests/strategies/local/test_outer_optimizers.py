@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.tuning.conformance.parts import check_outer_optimizer
+from geartrain.compare.conformance.parts import check_outer_optimizer
 from tests.conformance.tasks import CurveFitTask
 
 

@@ -9,7 +9,7 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.strategies import parse
-from tests.training.loops import run
+from tests.trainer.loops import run
 
 
 class DecaysItsRate(torch.optim.SGD):

@@ -9,7 +9,7 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.strategies.local.slices import ParameterSlice, split_evenly
-from tests.training.loops import run
+from tests.trainer.loops import run
 
 ROWS = 6
 STEPS = 7

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
+from geartrain.core.strategy_parser import with_options
 from geartrain.simulator.cluster import typical_cluster
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
-from geartrain.training.core.strategy_parser import with_options
 from tests.laws import law
 
 GPUS_PER_NODE = 4

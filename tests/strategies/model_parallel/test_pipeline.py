@@ -4,6 +4,9 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.trace.step_times import mean_step_statistics
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import resolve_with_costs
@@ -12,10 +15,7 @@ from geartrain.simulator.runs.run import Run
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.layout.pipeline_actions import actions_by_stage, choose_num_microbatches
-from geartrain.training.trace.step_times import mean_step_statistics
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
-from geartrain.tuning.conformance.claims import Claims
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, StepRunner, run, train
 from tests.strategies.model_parallel.pipelines import (

@@ -3,11 +3,11 @@
 import pytest
 
 from geartrain.common.errors import StrategyError, UnknownNameError
+from geartrain.core.job_shape import JobShape
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.strategies import parse
-from geartrain.training.core.job_shape import JobShape
 
 TWO_NODES = JobShape(nodes=(0, 0, 1, 1), batch=12)
 

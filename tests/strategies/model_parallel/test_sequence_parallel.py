@@ -8,12 +8,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.data_source import DataSource
+from geartrain.core.task.definition import Task
+from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.definition import Task
-from geartrain.training.task.sharded_batches import ShardedBatches
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run, sent_per_step, train
 from tests.strategies.model_parallel.test_tensor_parallel import model, trace_workload

@@ -7,6 +7,10 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.layout import BlockPlan, ParallelLayout
+from geartrain.core.model.analysis.tp_analysis import analyze_tensor_parallelism
+from geartrain.core.task.rng import fork_rng
 from geartrain.simulator.cluster import Placement
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.memory import total_bytes
@@ -18,11 +22,7 @@ from geartrain.simulator.workload.transforms import with_activation_checkpointin
 from geartrain.strategies import parse
 from geartrain.tasks.models.gpt2 import GPT2Size, gpt2
 from geartrain.tasks.registry import get_task
-from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism
-from geartrain.training.layout import BlockPlan, ParallelLayout
-from geartrain.training.task.rng import fork_rng
-from geartrain.training.trainer import Trainer
-from geartrain.tuning.conformance.claims import Claims
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import InfiniteLossTask

@@ -10,6 +10,10 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import NonFiniteLossError, RankFailed, StrategyError
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.sharded_batches import ShardedBatches
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
 from geartrain.simulator.cluster.placement import Placement
@@ -21,11 +25,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
 from geartrain.strategies.servers import asynchronous
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.sharded_batches import ShardedBatches
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 from tests.conformance.test_resume import DropoutTask, history, latest_checkpoint

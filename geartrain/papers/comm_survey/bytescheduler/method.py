@@ -12,6 +12,12 @@ from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.exchange.transfers import start_all_reduce
 from geartrain.common.compute_accounting import untimed
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.optim.optimizer_step import blocked_overlap_warnings
+from geartrain.core.options.fields import Count, Size
+from geartrain.core.strategy import Paper, Requirements
+from geartrain.core.strategy_api import Context, NoOpHooks, StepHooks, Task, TrainingLoop
 from geartrain.papers.comm_survey.bytescheduler.cost import partition_numels, priority_schedule_cost
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
 from geartrain.simulator.costs.model import CostModel
@@ -21,12 +27,6 @@ from geartrain.simulator.graph.checkpointed_workload import checkpointed_workloa
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.training.core.optimizer_step import blocked_overlap_warnings
-from geartrain.training.core.strategy import Paper, Requirements
-from geartrain.training.core.strategy_options import Count, Size
-from geartrain.training.strategy_api import Context, NoOpHooks, StepHooks, Task, TrainingLoop
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.search_space import SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,6 +12,17 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.comm.gradients.grad_reduce import AsyncGradReducer
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.core.strategy import Paper, Requirements
+from geartrain.core.strategy_api import (
+    BucketExchange,
+    Context,
+    GradientSyncHooks,
+    StepHooks,
+    TrainingLoop,
+    bucketed_hooks,
+)
 from geartrain.papers.comm_survey.mg_wfbp.tensor_fusion import merge_gradients
 from geartrain.simulator.compute.models import ComputeTimeFn
 from geartrain.simulator.costs import terms as cost_terms
@@ -24,17 +35,6 @@ from geartrain.simulator.graph.checkpointed_workload import checkpointed_workloa
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
-from geartrain.training.core.strategy import Paper, Requirements
-from geartrain.training.strategy_api import (
-    BucketExchange,
-    Context,
-    GradientSyncHooks,
-    StepHooks,
-    TrainingLoop,
-    bucketed_hooks,
-)
-from geartrain.tuning.conformance.claims import Claims, Equivalence
 
 NUM_PROFILED_STEPS = 2
 """Number of initial training steps that are timed to decide which gradients share an all-reduce."""

@@ -21,6 +21,12 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import host_device_copy_cost
 from geartrain.common.options import Option
 from geartrain.common.tensor_trees import map_tensors, tensors_in
+from geartrain.core.context import Context
+from geartrain.core.gradients.backward import weighted_backward
+from geartrain.core.layout import BlockPlan, ParallelLayout
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import get_global_rng_state, set_global_rng_state
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import ModelWithLoss
 from geartrain.strategies.model_parallel.execution.model_analysis import (
     ModelAnalysis,
@@ -33,12 +39,6 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     make_placeholder_tensor,
     with_shapes,
 )
-from geartrain.training.core.backward import weighted_backward
-from geartrain.training.core.context import Context
-from geartrain.training.layout import BlockPlan, ParallelLayout
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import get_global_rng_state, set_global_rng_state
 
 _ALIGNMENT_BYTES = 64
 

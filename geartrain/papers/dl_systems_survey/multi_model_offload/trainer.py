@@ -16,6 +16,18 @@ from torch import Tensor
 
 from geartrain.common.compute_accounting import HOST_SYNC, add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
+from geartrain.core.context import Context
+from geartrain.core.control_plane import REQUEST_LOG_NAME, CoordinationMessage
+from geartrain.core.gradients.backward import step_optimizer_on_host
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.requests import LeftLoop
+from geartrain.core.stateful import Stateful
+from geartrain.core.task.batch import Batches
+from geartrain.core.task.deferred_init import reject_gradient_hooks
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
+from geartrain.core.trace.trace_limit import MAX_TRACE_ENTRIES
+from geartrain.core.worker import StepResult, Worker
 from geartrain.papers.dl_systems_survey.multi_model_offload.offloaded_model import OffloadedModel, StepInProgress
 from geartrain.papers.dl_systems_survey.multi_model_offload.scheduler import LongestRemainingTimeScheduler, WorkItem
 from geartrain.papers.dl_systems_survey.multi_model_trainer import (
@@ -25,19 +37,7 @@ from geartrain.papers.dl_systems_survey.multi_model_trainer import (
     single_rank_context,
 )
 from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
-from geartrain.training.core.backward import step_optimizer_on_host
-from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import REQUEST_LOG_NAME, CoordinationMessage
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.stateful import Stateful
-from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.requests import LeftLoop
-from geartrain.training.task.batch import Batches
-from geartrain.training.task.deferred_init import reject_gradient_hooks
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
-from geartrain.training.trace.trace_limit import MAX_TRACE_ENTRIES
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 
 _LOG_NAME = "work items"
 

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.model.side_effects import override_attributes
+from geartrain.core.strategy_api import Task
+from geartrain.core.task.evaluation import isolated_evaluation
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.gear_training.item_encoder import chunk_size_of, find_item_ids
 from geartrain.papers.gear_training.task import ItemEncoderTask
-from geartrain.training.side_effects import override_attributes
-from geartrain.training.strategy_api import Task
-from geartrain.training.task.evaluation import isolated_evaluation
-from geartrain.training.task.rng import fork_rng
 
 _TRIAL_BATCH_SIZE = 2  # batch norm needs more than one
 _NUM_TRIAL_ITEMS = 8

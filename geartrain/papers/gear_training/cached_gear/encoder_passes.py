@@ -9,11 +9,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.model.side_effects import preserved_buffers
+from geartrain.core.strategy_api import Context, Task
+from geartrain.core.task.rng import fork_rng, get_global_rng_state, set_global_rng_state
 from geartrain.papers.gear_training.cached_gear.tables import EncodingTable, IntArray
 from geartrain.papers.gear_training.item_encoder import chunk_size_of, find_item_ids
-from geartrain.training.side_effects import preserved_buffers
-from geartrain.training.strategy_api import Context, Task
-from geartrain.training.task.rng import fork_rng, get_global_rng_state, set_global_rng_state
 
 
 @dataclass(frozen=True)

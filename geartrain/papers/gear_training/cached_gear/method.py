@@ -21,6 +21,20 @@ from torch import Tensor, nn
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
+from geartrain.compare.conformance.claims import Claims, Equivalence
+from geartrain.compare.search_space import SearchSpace
+from geartrain.core.gradients.task_backward import TaskBackward
+from geartrain.core.initial_sync import check_same_weights
+from geartrain.core.model.checksum import tensor_checksum
+from geartrain.core.model.side_effects import override_attributes
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.options.fields import Count
+from geartrain.core.shares import shard_range
+from geartrain.core.strategy import Requirements, Roles, Strategy
+from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
+from geartrain.core.task.dry_run import is_batch_norm
+from geartrain.core.task.evaluation import isolated_evaluation
+from geartrain.core.task.loss import BatchLoss
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache, ItemsToEncode, gradient_dtype
 from geartrain.papers.gear_training.cached_gear.checks import (
     check_encoder_is_separable,
@@ -41,20 +55,6 @@ from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost,
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.training.checksum import tensor_checksum
-from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Requirements, Roles, Strategy
-from geartrain.training.core.strategy_options import Count
-from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.shares import shard_range
-from geartrain.training.side_effects import override_attributes
-from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
-from geartrain.training.task.dry_run import is_batch_norm
-from geartrain.training.task.evaluation import isolated_evaluation
-from geartrain.training.task.loss import BatchLoss
-from geartrain.tuning.conformance.claims import Claims, Equivalence
-from geartrain.tuning.search_space import SearchSpace
 
 _WORKERS_PER_HEAD_WORKER = 4
 

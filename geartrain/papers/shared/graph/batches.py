@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from geartrain.core.shares import shard_range
+from geartrain.core.task.batch import Batch, Batches
 from geartrain.papers.shared.graph.data import GraphSource, NodeGraph
-from geartrain.training.shares import shard_range
-from geartrain.training.task.batch import Batch, Batches
 
 
 @dataclass(frozen=True)

@@ -16,8 +16,8 @@ from torch import Tensor
 from geartrain.common.errors import TaskError
 from geartrain.common.input_files import record_input_file
 from geartrain.common.lazy_pickle import LazyPickledData
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.shared.graph.networks import import_graph_library
-from geartrain.training.task.rng import fork_rng
 
 
 @dataclass(frozen=True, eq=False)

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
+from geartrain.core.task.definition import Task
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.shared.graph.data import NodeGraph, select_rows
-from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import fork_rng
 
 _NUM_TEST_NODES = 96
 _NUM_TEST_EDGES = 256

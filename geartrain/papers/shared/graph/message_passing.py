@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.model.side_effects import override_attributes
 from geartrain.papers.shared.graph.networks import import_graph_library
-from geartrain.training.side_effects import override_attributes
 
 _SUM_OR_MEAN_AGGREGATIONS = ("add", "sum", "mean")
 

@@ -8,13 +8,13 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.task.definition import Task
+from geartrain.core.task.dropout import DropoutDisabled
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.shared.graph.batches import NodeBatch
 from geartrain.papers.shared.graph.data import NodeGraph
 from geartrain.papers.shared.graph.dry_run import build_dry_run_graph, build_dry_run_model, wrap_dry_run_errors
 from geartrain.papers.shared.graph.task import GraphTask
-from geartrain.training.task.definition import Task
-from geartrain.training.task.dropout import DropoutDisabled
-from geartrain.training.task.rng import fork_rng
 
 _RELATIVE_TOLERANCE = 1e-4
 

@@ -13,13 +13,13 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.common.resource_limits import check_int_range
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.definition import Task
+from geartrain.core.task.kind import TaskKind
 from geartrain.papers.shared.graph.batches import GraphBatches, NodeBatch
 from geartrain.papers.shared.graph.data import GraphSource, add_reverse_edges, is_class_labels, read_edge_list
 from geartrain.papers.shared.graph.dry_run import check_model_uses_edge_attributes
 from geartrain.papers.shared.graph.networks import GNN_CLASS_NAMES, build_gnn
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.definition import Task
-from geartrain.training.task.kind import TaskKind
 
 GRAPH_TASKS = TaskKind(
     description="a graph task",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from dataclasses import dataclass
 
-from geartrain.training.core.strategy_parser import split_name_and_options
+from geartrain.core.strategy_parser import split_name_and_options
 
 
 @dataclass(frozen=True)

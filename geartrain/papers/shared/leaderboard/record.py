@@ -11,9 +11,9 @@ from statistics import geometric_mean
 from pydantic import TypeAdapter
 
 from geartrain.common.output_files import write_files_atomically
+from geartrain.core.trace.run_files import pretty_json
 from geartrain.papers.shared.leaderboard.jobs import Job, TrainedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
-from geartrain.training.trace.run_files import pretty_json
 
 RECORDS_FOLDER = Path(__file__).parent / "records"
 

@@ -6,16 +6,16 @@ from dataclasses import dataclass
 from functools import cache
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.compare.single_run import execute_run
+from geartrain.core.results.run_result import RunResult
 from geartrain.papers.shared.fingerprint import option_values, run_values, strategy_fingerprint, task_values
 from geartrain.papers.shared.leaderboard.jobs import NamedNetwork, TrainedJob
 from geartrain.papers.shared.leaderboard.method import DEFAULT_DDP, RankedMethod
-from geartrain.run.arguments import resolve_task
-from geartrain.run.options import RunOptions
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
-from geartrain.training.results.run_result import RunResult
-from geartrain.tuning.compare.single_run import execute_run
+from geartrain.trainer.run.arguments import resolve_task
+from geartrain.trainer.run.options import RunOptions
 
 _FINGERPRINT_STEPS = 2
 

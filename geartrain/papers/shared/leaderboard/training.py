@@ -14,6 +14,12 @@ from functools import cache, partial
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.compare.retiming import learning_depends_on_timing
+from geartrain.compare.search.trainings import untimed_copy
+from geartrain.compare.single_run import execute_run
+from geartrain.compare.tuner import TuningScore, step_limit, tune
+from geartrain.core.options.formatting import format_options
+from geartrain.core.results.run_result import RunResult
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.lab import FullSizeJob, TrainedRuns
 from geartrain.papers.shared.leaderboard.jobs import SEEDS, TUNING_SEED, NamedNetwork, TrainedJob
@@ -28,16 +34,10 @@ from geartrain.papers.shared.leaderboard.runs import (
     timing_options,
 )
 from geartrain.papers.shared.saved_runs import load_or_train
-from geartrain.run.options import RunOptions
 from geartrain.simulator.costs.model import CostModel
 from geartrain.strategies import parse
-from geartrain.training.core.strategy_format import format_options
-from geartrain.training.early_stopping import FIRST_EVAL_INTERVAL
-from geartrain.training.results.run_result import RunResult
-from geartrain.tuning.compare.retiming import learning_depends_on_timing
-from geartrain.tuning.compare.single_run import execute_run
-from geartrain.tuning.search.trainings import untimed_copy
-from geartrain.tuning.tuner import TuningScore, step_limit, tune
+from geartrain.trainer.loop.early_stopping import FIRST_EVAL_INTERVAL
+from geartrain.trainer.run.options import RunOptions
 
 logger = logging.getLogger(__name__)
 

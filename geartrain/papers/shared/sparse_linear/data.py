@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from geartrain.common.errors import TaskError
 from geartrain.common.lazy_pickle import LazyPickledData
+from geartrain.core.task.rng import fork_rng
 from geartrain.papers.shared.optional_imports import import_from_extra
-from geartrain.training.task.rng import fork_rng
 
 
 @dataclass(frozen=True)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_api import Task
 from geartrain.papers.shared.sparse_linear.task import SPARSE_LINEAR_TASKS, SparseLinearTask
 from geartrain.papers.shared.sparse_linear.worker import import_sgd_kernels
 from geartrain.simulator.descriptions import describes
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.strategy_api import Task
-from geartrain.tuning.conformance.claims import Claims
 
 
 class SparseLinearStrategy(Strategy):

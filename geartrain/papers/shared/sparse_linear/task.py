@@ -18,6 +18,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from geartrain.common.errors import TaskError, UnknownNameError
+from geartrain.core.shares import shard_range
+from geartrain.core.task.batch import Batch, Batches
+from geartrain.core.task.definition import Task
+from geartrain.core.task.kind import TaskKind
 from geartrain.papers.shared.sparse_linear.data import LabeledMatrixSource
 from geartrain.papers.shared.sparse_linear.model import (
     LINEAR_LOSSES,
@@ -25,10 +29,6 @@ from geartrain.papers.shared.sparse_linear.model import (
     SparseLinearModel,
     scipy_to_sparse_tensor,
 )
-from geartrain.training.shares import shard_range
-from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.definition import Task
-from geartrain.training.task.kind import TaskKind
 
 SPARSE_LINEAR_TASKS = TaskKind(
     description="a sparse linear task",

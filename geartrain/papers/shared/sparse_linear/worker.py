@@ -14,14 +14,14 @@ from torch import Tensor
 
 from geartrain.common.compute_accounting import add_simulated_op_time
 from geartrain.common.op_cost import OpCost
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.shares import shard_range
+from geartrain.core.strategy_api import Batches, Context, StepResult, StrategyError, Task, Worker
 from geartrain.papers.shared.optional_imports import import_from_extra
 from geartrain.papers.shared.sparse_linear.data import LabeledMatrix
 from geartrain.papers.shared.sparse_linear.model import LINEAR_LOSSES
 from geartrain.papers.shared.sparse_linear.task import FixedOrderRowBatches, SparseLinearProblem, SparseLinearTask
 from geartrain.simulator.compute.host_work import compiled_cpu_loop_cost, count_row_multiply_adds
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.shares import shard_range
-from geartrain.training.strategy_api import Batches, Context, StepResult, StrategyError, Task, Worker
 
 _MULTIPLY_ADDS_PER_LOGISTIC_LOSS = 7  # the time of an exponential and a logarithm
 _SMALLEST_WEIGHT_SCALE = 1e-250

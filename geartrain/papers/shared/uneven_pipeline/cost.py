@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import chain
 
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE, assign_buckets
 from geartrain.papers.shared.uneven_pipeline.list_scheduling import StageTransferTimes
 from geartrain.papers.shared.uneven_pipeline.stage_plan import (
     LOSS_SUMS_BYTES,
@@ -30,7 +31,6 @@ from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.terms import ComputeModel, OpCost, Placement, Traffic, TransferSpec, Workload
 from geartrain.simulator.network.transfer_times import native_collective_cost, transfer_time
 from geartrain.simulator.workload.pipeline_chunks import chunks_by_parameter, layers_by_block
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE, assign_buckets
 
 Ranks = tuple[int, ...]
 

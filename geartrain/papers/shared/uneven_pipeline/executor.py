@@ -27,6 +27,10 @@ from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import without_dispatch_modes
+from geartrain.core.context import Context
+from geartrain.core.gradients.backward import weighted_backward
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.loss import BatchLoss
 from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums
 from geartrain.papers.shared.uneven_pipeline.pass_order import Pass
 from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
@@ -35,10 +39,6 @@ from geartrain.papers.shared.uneven_pipeline.stage_plan import (
     PipelineChunkPlacement,
     split_sample_ranges,
 )
-from geartrain.training.core.backward import weighted_backward
-from geartrain.training.core.context import Context
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.loss import BatchLoss
 
 with without_dispatch_modes():  # a simulated rank may be the first to import this module
     LOSS_SUMS_SPEC = torch.empty(NUM_LOSS_SUMS, dtype=torch.float64, device="meta")

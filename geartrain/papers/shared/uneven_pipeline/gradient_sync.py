@@ -15,10 +15,10 @@ from torch import Tensor, nn
 from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.exchange.transfers import start_all_reduce
 from geartrain.common.errors import RunError
-from geartrain.training.core.bucket_plan import assign_buckets
-from geartrain.training.core.buckets import clear_unused_gradients
-from geartrain.training.core.context import Context
-from geartrain.training.task.loss import BatchLoss
+from geartrain.core.context import Context
+from geartrain.core.gradients.bucket_plan import assign_buckets
+from geartrain.core.gradients.buckets import clear_unused_gradients
+from geartrain.core.task.loss import BatchLoss
 
 
 @dataclass(frozen=True)

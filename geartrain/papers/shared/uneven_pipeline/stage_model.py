@@ -13,14 +13,14 @@ from geartrain.common.compute_accounting import add_simulated_op_time
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import without_dispatch_modes
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.loss import BatchLoss
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, chunks_by_parameter, layers_by_block
 from geartrain.simulator.workload.spec import Layer, Workload
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
 
 
 class StageModel(ABC):

@@ -6,15 +6,15 @@ from abc import abstractmethod
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.claims import Claims
+from geartrain.core.strategy import Requirements, Strategy
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.simulator.workload.spec import Workload
-from geartrain.training.core.strategy import Requirements, Strategy
-from geartrain.tuning.conformance.claims import Claims
 
 if TYPE_CHECKING:
-    from geartrain.training.task.definition import Task
+    from geartrain.core.task.definition import Task
 
 
 class UnevenPipelineStrategy(Strategy):

@@ -12,6 +12,17 @@ from torch import Tensor
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.tensor_trees import tensors_in
+from geartrain.core.context import Context
+from geartrain.core.initial_sync import check_same_digest
+from geartrain.core.layout import BlockPlan, ParallelLayout
+from geartrain.core.model.analysis.block_tracer import intercept_blocks
+from geartrain.core.model.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.core.sync_batch_norm import SyncBatchNormMode, join_own_group
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.lazy_storage import ParameterReplacer, lazily_loaded_parameters
+from geartrain.core.task.loss import BatchLoss
+from geartrain.core.task.rng import fork_rng, peek_random_numbers
 from geartrain.papers.shared.uneven_pipeline.stage_model import StageModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.strategies.model_parallel.execution.model_analysis import ModelAnalysis, build_meta_model
@@ -23,17 +34,6 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     check_stage_output_shape,
     make_placeholder_tensor,
 )
-from geartrain.training.analysis.block_tracer import intercept_blocks
-from geartrain.training.core.context import Context
-from geartrain.training.core.initial_sync import check_same_digest
-from geartrain.training.core.sync_batch_norm import SyncBatchNormMode, join_own_group
-from geartrain.training.layout import BlockPlan, ParallelLayout
-from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.lazy_storage import ParameterReplacer, lazily_loaded_parameters
-from geartrain.training.task.loss import BatchLoss
-from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 
 def evenly_replicated_layout(layout: PipelineChunkPlacement) -> ParallelLayout:

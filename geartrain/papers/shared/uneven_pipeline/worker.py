@@ -13,6 +13,14 @@ from torch import Tensor, nn
 from geartrain.comm.collectives.p2p import wait_all
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.seeding import derive_seed
+from geartrain.core.context import Context
+from geartrain.core.deferred_read import DeferredRead
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.optim.shardability import check_optimizer_shardable
+from geartrain.core.task.batch import Batches
+from geartrain.core.task.definition import Task
+from geartrain.core.worker import ParameterAccess, StepResult, Worker
 from geartrain.papers.shared.uneven_pipeline.executor import (
     LOSS_SUMS_SPEC,
     PipelineRankResources,
@@ -26,14 +34,6 @@ from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.model_parallel.execution.pipeline_state_dict import load_stage_state_dict, stage_state_dict
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.context import Context
-from geartrain.training.core.deferred_read import DeferredRead
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.core.worker import ParameterAccess, StepResult, Worker
-from geartrain.training.task.batch import Batches
-from geartrain.training.task.definition import Task
 
 if TYPE_CHECKING:
     from geartrain.strategies.model_parallel.execution.full_model import FullModelGatherer

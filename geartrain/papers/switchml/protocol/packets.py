@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from geartrain.training.core.datagrams import Packets
+from geartrain.core.datagrams import Packets
 
 PacketRows = NDArray[np.int32]
 """Packets as an array of shape `(num_packets, HEADER_WORDS)` or `(num_packets, HEADER_WORDS + k)`."""

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import RunError
+from geartrain.core.context import Context
 from geartrain.papers.switchml.protocol.config import ProtocolConfig
 from geartrain.papers.switchml.protocol.packets import (
     PacketRows,
@@ -36,7 +37,6 @@ from geartrain.papers.switchml.protocol.sliding_window import (
 )
 from geartrain.papers.switchml.protocol.switch import SwitchState
 from geartrain.simulator.capture.op_cost import dtype_key
-from geartrain.training.core.context import Context
 
 STRAGGLER_TIMEOUT = 300.0
 """Seconds that the switch waits for a silent worker before it fails the run (our choice).

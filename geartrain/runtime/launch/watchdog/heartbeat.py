@@ -18,10 +18,10 @@ from types import FrameType
 from typing import Literal
 
 from geartrain.common.usercode.stack_frames import innermost_user_location, is_user_file
+from geartrain.core.trace.rank_log import OpKey
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.deadline import POLL_SECONDS
 from geartrain.runtime.launch.watchdog.traffic import ProgressMeter
-from geartrain.training.trace.rank_log import OpKey
 
 _PREALLOCATED_BYTES = 4096  # bytes that a file has from the start
 _WRAPPER_MODULES = ("torch.distributed.elastic.", "torch.distributed.c10d_logger")

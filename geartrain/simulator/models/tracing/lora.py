@@ -17,13 +17,13 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.core.model.analysis.tp_analysis import is_linear, output_dim
+from geartrain.core.task.meta_model import SkipInitMode
 from geartrain.simulator.models.hf_download import import_library
 from geartrain.simulator.models.hf_gpu_kernels import frozen_matmul, use_expert_and_mamba_kernels
 from geartrain.simulator.models.workload_options import target_name
 from geartrain.simulator.workload.low_precision import BITS_BY_QUANTIZER, BITSANDBYTES_QUANTIZERS
 from geartrain.simulator.workload.spec import LoRASettings, Workload
-from geartrain.training.analysis.tp_analysis import is_linear, output_dim
-from geartrain.training.task.meta_model import SkipInitMode
 
 _TARGETS_BY_EXPERT_WEIGHT = {"gate_up_proj": ("gate", "up"), "up_proj": ("up",), "down_proj": ("down",)}
 

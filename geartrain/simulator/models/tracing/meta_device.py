@@ -17,9 +17,9 @@ from geartrain.common.tensor_trees import map_tensors, storage_key, tensors_in
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, meta_flash_attention
 from geartrain.common.torch_compat.autocast import META_AUTOCAST_DEVICE
 from geartrain.common.torch_compat.introspection import operator_schema
+from geartrain.core.task.definition import Task
+from geartrain.core.task.meta_model import build_meta_model
 from geartrain.simulator.capture.constant_folding import ConstantFolder
-from geartrain.training.task.definition import Task
-from geartrain.training.task.meta_model import build_meta_model
 
 _MAX_CACHED_SHAPES = 20_000
 

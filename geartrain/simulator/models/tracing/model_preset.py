@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from geartrain.core.task.meta_model import SkipInitMode
 from geartrain.simulator.capture.trace_errors import explain_trace_errors
 from geartrain.simulator.models.model_trace import ModelTrace
 from geartrain.simulator.models.tracing.meta_device import FusedDropoutMode
@@ -19,7 +20,6 @@ from geartrain.simulator.models.tracing.tracer import OptimizerFactory
 from geartrain.simulator.models.workload_options import WorkloadOptions, resolve_model_options, resolve_preset_options
 from geartrain.simulator.workload.spec import Workload
 from geartrain.simulator.workload.transforms import with_zipf_embedding_lookups
-from geartrain.training.task.meta_model import SkipInitMode
 
 EMBEDDING_SKEW_OPTION = "skew"
 """Name of the option for the Zipf exponent of embedding lookups. It affects no shapes."""

@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
+from geartrain.core.model.analysis.model_blocks import block_names
 from geartrain.simulator.models.tracing.meta_device import copy_to_meta
-from geartrain.training.analysis.model_blocks import block_names
 
 
 def find_repeated_blocks(module: nn.Module) -> dict[str, str]:

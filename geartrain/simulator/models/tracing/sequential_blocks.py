@@ -8,11 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
+from geartrain.core.model.analysis.block_tracer import trace_forward
+from geartrain.core.model.analysis.model_blocks import block_names, tied_parameter_names
+from geartrain.core.model.analysis.structure import Block
+from geartrain.core.task.definition import Task
 from geartrain.simulator.models.tracing.meta_device import MetaShapeCache
-from geartrain.training.analysis.block_tracer import trace_forward
-from geartrain.training.analysis.model_blocks import block_names, tied_parameter_names
-from geartrain.training.analysis.structure import Block
-from geartrain.training.task.definition import Task
 
 
 def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:

@@ -23,6 +23,15 @@ from geartrain.common.errors import TaskError, UntraceableTaskError
 from geartrain.common.op_cost import OpCost
 from geartrain.common.tensor_trees import storage_key, tensors_in
 from geartrain.common.usercode.stack_frames import as_user_error
+from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradients
+from geartrain.core.model.analysis.allocations import AllocationTracker
+from geartrain.core.model.analysis.model_blocks import trace_blocks
+from geartrain.core.model.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
+from geartrain.core.model.analysis.tp_analysis import analyze_tensor_parallelism
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.meta_model import build_meta_model
+from geartrain.core.task.rng import fork_rng
 from geartrain.simulator.capture.kernel_fit import KernelCostFitter
 from geartrain.simulator.capture.memory_tracker import StepMemoryTracker, fit_live_bytes, fit_step_memory
 from geartrain.simulator.capture.op_cost import (
@@ -41,15 +50,6 @@ from geartrain.simulator.models.tracing.meta_device import copy_to_meta as copy_
 from geartrain.simulator.models.tracing.sequential_blocks import sequential_blocks
 from geartrain.simulator.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, TrainingRecipe, Workload
 from geartrain.simulator.workload.transforms import with_peak_envelopes
-from geartrain.training.analysis.allocations import AllocationTracker
-from geartrain.training.analysis.model_blocks import trace_blocks
-from geartrain.training.analysis.structure import Block, SequenceParallelBlock, TensorParallelLinearPair
-from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism
-from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.meta_model import build_meta_model
-from geartrain.training.task.rng import fork_rng
 
 _TRACE_BATCH_SIZES = (2, 4)  # not 1: a batch of one takes other paths in some operations
 
@@ -492,7 +492,7 @@ TPAnalysis = tuple[tuple[TensorParallelLinearPair, ...], tuple[SequenceParallelB
 def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> TPAnalysis:
     """Return a module's tensor-parallel layer pairs and sequence-parallel blocks, traced on a meta copy.
 
-    See `geartrain.training.analysis.tp_analysis` and `geartrain.training.analysis.sp_analysis`.
+    See `geartrain.core.model.analysis.tp_analysis` and `geartrain.core.model.analysis.sp_analysis`.
     """
     meta_module = copy_to_meta(module)
     inputs = [meta_batch(example, _TRACE_BATCH_SIZES[0]) for example in example_inputs]

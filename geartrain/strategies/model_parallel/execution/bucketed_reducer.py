@@ -8,11 +8,11 @@ from typing import Any
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
+from geartrain.core.gradients.buckets import Bucket, GradientBuckets, bucket_layouts
+from geartrain.core.model.local_shards import LocalShards, local_tensor, set_local_grad
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import GradientReductionQueue
 from geartrain.strategies.model_parallel.execution.mesh_collectives import MeshAxisCollective
-from geartrain.training.core.bucket_plan import DEFAULT_BUCKET_SIZE
-from geartrain.training.core.buckets import Bucket, GradientBuckets, bucket_layouts
-from geartrain.training.core.local_shards import LocalShards, local_tensor, set_local_grad
 
 
 class BucketedGradReducer:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from geartrain.common.compute_accounting import add_simulated_op_time, is_op_timing_active, untimed
 from geartrain.common.op_cost import OpCost, host_device_copy_cost
-from geartrain.training.core.context import Context
+from geartrain.core.context import Context
 
 
 class CpuOffloadStream:

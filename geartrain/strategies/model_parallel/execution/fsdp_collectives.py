@@ -27,10 +27,10 @@ from torch import Tensor, nn
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
+from geartrain.core.layout import BlockPlan, CollectiveKind, MeshAxes, exclude_axes
+from geartrain.core.model.local_shards import local_tensor, set_local_grad
 from geartrain.strategies.model_parallel.execution.mesh_collectives import CallbackWork, MeshAxisCollective
 from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProcessGroups
-from geartrain.training.core.local_shards import local_tensor, set_local_grad
-from geartrain.training.layout import BlockPlan, CollectiveKind, MeshAxes, exclude_axes
 
 
 class GradientReductionQueue:

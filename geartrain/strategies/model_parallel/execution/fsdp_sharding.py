@@ -32,6 +32,12 @@ from geartrain.common.torch_compat.modules import (
     reduce_missing_grads_as_zeros,
     run_fsdp_post_backward,
 )
+from geartrain.core.layout import BlockPlan, FloatDtype, MeshAxes, ParallelLayout, exclude_axes
+from geartrain.core.model.analysis.block_tracer import BlockCall, ForwardTrace
+from geartrain.core.model.analysis.model_blocks import find_blocks_without_tracing
+from geartrain.core.task.lazy_storage import ParameterReplacer, WeightLoader
+from geartrain.core.task.parameter_watch import ParameterSlot, watch_gathered_parameters
+from geartrain.core.task.resident_memory import FreedMemoryCounter
 from geartrain.strategies.model_parallel.execution.bucketed_reducer import BucketedGradReducer
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import (
     FSDPUnitAllGather,
@@ -44,12 +50,6 @@ from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProces
 from geartrain.strategies.model_parallel.execution.offloading import OffloadCopyScheduler
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import uneven_chunk
 from geartrain.strategies.model_parallel.layout.fsdp_units import enclosing_module, fsdp_unit_modules
-from geartrain.training.analysis.block_tracer import BlockCall, ForwardTrace
-from geartrain.training.analysis.model_blocks import find_blocks_without_tracing
-from geartrain.training.layout import BlockPlan, FloatDtype, MeshAxes, ParallelLayout, exclude_axes
-from geartrain.training.task.lazy_storage import ParameterReplacer, WeightLoader
-from geartrain.training.task.parameter_watch import ParameterSlot, watch_gathered_parameters
-from geartrain.training.task.resident_memory import FreedMemoryCounter
 
 TORCH_DTYPES: Mapping[FloatDtype | None, torch.dtype | None] = {
     None: None,

@@ -34,6 +34,28 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.common.units import format_size, format_time
+from geartrain.core.context import Context
+from geartrain.core.model.checksum import tensor_checksum
+from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.task.deferred_init import DeferredInitModel
+from geartrain.core.task.definition import (
+    BatchMetrics,
+    Task,
+    average_batch_metrics,
+    eval_batch_size,
+    evaluate_batches,
+    evaluates_by_batches,
+    num_eval_samples,
+)
+from geartrain.core.task.evaluation import isolated_evaluation
+from geartrain.core.task.large_model import should_load_lazily
+from geartrain.core.task.lazy_storage import (
+    MIN_PAGED_BYTES,
+    ParameterReplacer,
+    WeightLoader,
+    lazily_loaded_parameters,
+)
+from geartrain.core.worker import Worker
 from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProcessGroups
 from geartrain.strategies.model_parallel.execution.model_analysis import ModelAnalysis, build_meta_model
 from geartrain.strategies.model_parallel.execution.pipeline_evaluation import (
@@ -50,28 +72,6 @@ from geartrain.strategies.model_parallel.execution.remote_layers import (
     WeightRequest,
     can_run_remotely,
     own_piece,
-)
-from geartrain.training.checksum import tensor_checksum
-from geartrain.training.core.context import Context
-from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.core.worker import Worker
-from geartrain.training.task.deferred_init import DeferredInitModel
-from geartrain.training.task.definition import (
-    BatchMetrics,
-    Task,
-    average_batch_metrics,
-    eval_batch_size,
-    evaluate_batches,
-    evaluates_by_batches,
-    num_eval_samples,
-)
-from geartrain.training.task.evaluation import isolated_evaluation
-from geartrain.training.task.large_model import should_load_lazily
-from geartrain.training.task.lazy_storage import (
-    MIN_PAGED_BYTES,
-    ParameterReplacer,
-    WeightLoader,
-    lazily_loaded_parameters,
 )
 
 logger = logging.getLogger(__name__)

@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
+from geartrain.core.layout import CollectiveKind, MeshAxes
 from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProcessGroups
 from geartrain.strategies.model_parallel.layout.two_level_collectives import two_level_chunk_sizes, two_level_phases
-from geartrain.training.layout import CollectiveKind, MeshAxes
 
 _PendingTensor = Callable[[], Tensor]
 """Waits for a collective and returns its result. It may be called only once."""

@@ -9,8 +9,8 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from geartrain.comm.collectives.background import BackgroundCollectives
-from geartrain.training.core.context import Context
-from geartrain.training.layout import MeshAxes, ParallelLayout
+from geartrain.core.context import Context
+from geartrain.core.layout import MeshAxes, ParallelLayout
 
 
 class MeshProcessGroups:

@@ -15,6 +15,19 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import map_tensors, tensor_storages_in
+from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
+from geartrain.core.layout import ParallelLayout
+from geartrain.core.model.analysis.block_tracer import ActivationRef
+from geartrain.core.model.side_effects import trace_without_side_effects
+from geartrain.core.optim.shardability import check_optimizer_shardable
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.deferred_init import DeferredInitModel
+from geartrain.core.task.definition import Task
+from geartrain.core.task.large_model import is_large_builtin
+from geartrain.core.task.lazy_storage import lazily_loaded_parameters
+from geartrain.core.task.loss import BatchLoss
+from geartrain.core.task.parameter_watch import renormalized_embeddings
+from geartrain.core.task.rng import fork_rng
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import TORCH_DTYPES, compute_dtypes
 from geartrain.strategies.model_parallel.execution.pipeline_stages import StagePartition, verify_partition
 from geartrain.strategies.model_parallel.execution.shard_optimizer import updates_gathered_tensors
@@ -24,19 +37,6 @@ from geartrain.strategies.model_parallel.layer_sharding.activation_splits import
 )
 from geartrain.strategies.model_parallel.layer_sharding.planner import plan_splits
 from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
-from geartrain.training.analysis.block_tracer import ActivationRef
-from geartrain.training.core.shardability import check_optimizer_shardable
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
-from geartrain.training.layout import ParallelLayout
-from geartrain.training.side_effects import trace_without_side_effects
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.deferred_init import DeferredInitModel
-from geartrain.training.task.definition import Task
-from geartrain.training.task.large_model import is_large_builtin
-from geartrain.training.task.lazy_storage import lazily_loaded_parameters
-from geartrain.training.task.loss import BatchLoss
-from geartrain.training.task.parameter_watch import renormalized_embeddings
-from geartrain.training.task.rng import fork_rng
 
 _VERIFICATION_BATCH_SIZE = 2
 _MAX_PARAMETERS_FOR_CPU_VALIDATION = 200_000_000

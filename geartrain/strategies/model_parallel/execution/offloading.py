@@ -19,13 +19,13 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import disk_transfer_cost, host_device_copy_cost, host_memory_copy_cost
 from geartrain.common.output_files import reserve_file_space
 from geartrain.common.torch_compat.modules import hook_fsdp_unshard
+from geartrain.core.context import Context
+from geartrain.core.gradients.backward import step_optimizer_on_host
+from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.optim.shardability import is_optimizer_shardable
+from geartrain.core.task.optimizer_mode import has_eval_mode
 from geartrain.strategies.model_parallel.execution.cpu_offload_stream import CpuOffloadStream
 from geartrain.strategies.model_parallel.execution.shard_optimizer import ShardOptimizerStep
-from geartrain.training.core.backward import step_optimizer_on_host
-from geartrain.training.core.context import Context
-from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.core.shardability import is_optimizer_shardable
-from geartrain.training.task.optimizer_mode import has_eval_mode
 
 _UPDATED_WEIGHTS_KEY = "updated_weights"
 

@@ -21,13 +21,13 @@ from torch import Tensor, nn
 
 from geartrain.common.progress import note_progress
 from geartrain.common.tensor_trees import map_tensors, tensors_in
+from geartrain.core.model.analysis.block_tracer import ActivationRef, intercept_blocks
+from geartrain.core.model.checksum import tensor_checksum
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import BatchMetrics, Task, sample_eval_batches
+from geartrain.core.task.lazy_storage import ParameterReplacer
+from geartrain.core.task.rng import fork_rng
 from geartrain.strategies.model_parallel.execution.pipeline_stages import StagePartition, make_placeholder_tensor
-from geartrain.training.analysis.block_tracer import ActivationRef, intercept_blocks
-from geartrain.training.checksum import tensor_checksum
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import BatchMetrics, Task, sample_eval_batches
-from geartrain.training.task.lazy_storage import ParameterReplacer
-from geartrain.training.task.rng import fork_rng
 
 logger = logging.getLogger(__name__)
 

@@ -11,6 +11,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import pipelining
 
+from geartrain.core.layout import ParallelLayout
+from geartrain.core.task.batch import Batch
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import ModelWithLoss
 from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     BlockShapeInference,
@@ -19,8 +21,6 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import (
     check_stage_output_shape,
     draw_seed,
 )
-from geartrain.training.layout import ParallelLayout
-from geartrain.training.task.batch import Batch
 
 _SCHEDULES: Mapping[str, Callable[..., Any]] = {
     "gpipe": pipelining.ScheduleGPipe,

@@ -26,17 +26,17 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import map_tensors, tensors_in
 from geartrain.common.torch_compat.modules import split_input_and_weight_backward
-from geartrain.strategies.model_parallel.layer_sharding.verification_model import copy_detached
-from geartrain.training.analysis.block_tracer import (
+from geartrain.core.model.analysis.block_tracer import (
     ActivationRef,
     BlockCall,
     ForwardTrace,
     intercept_blocks,
 )
-from geartrain.training.side_effects import preserve_numeric_attributes, preserved_buffers
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.loss_group import loss_group
-from geartrain.training.task.rng import fork_rng, seed_rng
+from geartrain.core.model.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.loss_group import loss_group
+from geartrain.core.task.rng import fork_rng, seed_rng
+from geartrain.strategies.model_parallel.layer_sharding.verification_model import copy_detached
 
 _TOLERANCE = {torch.float64: 1e-6, torch.float32: 1e-3}
 """Allowed relative error between the pipelined and the unsplit model's loss and gradients. 0.05 for other dtypes."""

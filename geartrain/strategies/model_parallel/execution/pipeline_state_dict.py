@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from geartrain.training.core.local_shards import local_tensor
+from geartrain.core.model.local_shards import local_tensor
 
 
 def stage_state_dict(model: nn.Module, holds_tensor: Callable[[str], bool]) -> dict[str, Any]:

@@ -18,9 +18,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.training.analysis.tp_analysis import is_linear, output_dim
-from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.task.lazy_storage import is_plain_tensor
+from geartrain.core.model.analysis.tp_analysis import is_linear, output_dim
+from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.task.lazy_storage import is_plain_tensor
 
 _DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 

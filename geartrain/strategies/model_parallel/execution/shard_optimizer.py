@@ -12,15 +12,15 @@ from torch.distributed.tensor import distribute_tensor
 from torch.optim import Optimizer
 
 from geartrain.common.torch_compat.modules import has_gradient_hooks
-from geartrain.training.core.backward import step_in_place
-from geartrain.training.core.local_shards import LocalShards, as_dtensor_like, is_dtensor, local_tensor
-from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.shardability import is_optimizer_shardable
-from geartrain.training.layout import ParallelLayout
-from geartrain.training.muon import MuonWithAdamW
-from geartrain.training.task.deferred_init import reject_gradient_hooks
-from geartrain.training.task.definition import Task
-from geartrain.training.task.optimizer_mode import has_eval_mode
+from geartrain.core.gradients.backward import step_in_place
+from geartrain.core.layout import ParallelLayout
+from geartrain.core.model.local_shards import LocalShards, as_dtensor_like, is_dtensor, local_tensor
+from geartrain.core.optim.muon import MuonWithAdamW
+from geartrain.core.optim.optimizer_step import OptimizerStep
+from geartrain.core.optim.shardability import is_optimizer_shardable
+from geartrain.core.task.deferred_init import reject_gradient_hooks
+from geartrain.core.task.definition import Task
+from geartrain.core.task.optimizer_mode import has_eval_mode
 
 
 class ShardOptimizerStep(OptimizerStep):

@@ -42,6 +42,24 @@ from torch import Tensor, nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
+from geartrain.core.activation_checkpointing.recomputation import apply_activation_checkpointing
+from geartrain.core.context import Context
+from geartrain.core.deferred_read import DeferredRead
+from geartrain.core.gradients.backward import weighted_backward
+from geartrain.core.gradients.buckets import is_gradient_unused
+from geartrain.core.hooks import NoOpHooks, StepHooks, TaskLoop
+from geartrain.core.initial_sync import check_same_digest
+from geartrain.core.layout import REPLICATE_AXES, MeshAxes, ParallelLayout, exclude_axes
+from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.sharded_replicas import LocalShardStepHooks, replica_context
+from geartrain.core.strategy import Strategy, is_sharding_invariant
+from geartrain.core.task.batch import Batch
+from geartrain.core.task.definition import Task
+from geartrain.core.task.large_model import is_large_builtin
+from geartrain.core.task.lazy_storage import ParameterReplacer
+from geartrain.core.task.loss import BatchLoss, one_if_zero
+from geartrain.core.training_step import BackwardResult, HookedWorker
+from geartrain.core.worker import ParameterAccess, WritableParameters
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import start_all_reduce
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import (
     TORCH_DTYPES,
@@ -65,24 +83,6 @@ from geartrain.strategies.model_parallel.execution.shard_optimizer import Gather
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import MeshModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import apply_splits
 from geartrain.strategies.model_parallel.layer_sharding.verification_model import copy_detached
-from geartrain.training.activation_checkpointing.recomputation import apply_activation_checkpointing
-from geartrain.training.core.backward import weighted_backward
-from geartrain.training.core.buckets import is_gradient_unused
-from geartrain.training.core.context import Context
-from geartrain.training.core.deferred_read import DeferredRead
-from geartrain.training.core.hooks import NoOpHooks, StepHooks, TaskLoop
-from geartrain.training.core.initial_sync import check_same_digest
-from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.core.sharded_replicas import LocalShardStepHooks, replica_context
-from geartrain.training.core.strategy import Strategy, is_sharding_invariant
-from geartrain.training.core.training_step import BackwardResult, HookedWorker
-from geartrain.training.core.worker import ParameterAccess, WritableParameters
-from geartrain.training.layout import REPLICATE_AXES, MeshAxes, ParallelLayout, exclude_axes
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import Task
-from geartrain.training.task.large_model import is_large_builtin
-from geartrain.training.task.lazy_storage import ParameterReplacer
-from geartrain.training.task.loss import BatchLoss, one_if_zero
 
 _ParameterGroups = list[tuple[dist.ProcessGroup, list[nn.Parameter]]]
 """Parameters of this rank, each list with the group of ranks that hold copies of them."""

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.layout import MeshAxes
+from geartrain.core.model.side_effects import override_attributes
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup, TensorMap
-from geartrain.training.layout import MeshAxes
-from geartrain.training.side_effects import override_attributes
 
 Forward = Callable[..., Any]
 

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from geartrain.core.model.side_effects import override_attributes
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import (
     Forward,
@@ -24,7 +25,6 @@ from geartrain.strategies.model_parallel.layer_sharding.base import (
     wrap_forward,
 )
 from geartrain.strategies.model_parallel.layer_sharding.vocab_parallel import local_embedding_shard
-from geartrain.training.side_effects import override_attributes
 
 
 def count_experts(module: nn.Module) -> int:

@@ -18,6 +18,13 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.tensor_trees import tensors_in
+from geartrain.core.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
+from geartrain.core.model.analysis.model_blocks import block_names
+from geartrain.core.model.analysis.structure import TensorParallelLinearPair
+from geartrain.core.model.analysis.tp_analysis import analyze_tensor_parallelism, is_linear
+from geartrain.core.task.definition import Task
+from geartrain.core.task.loss import BatchLoss
+from geartrain.core.task.loss_group import call_in_loss_group
 from geartrain.strategies.model_parallel.layer_sharding.activation_splits import (
     ActivationSplit,
     BatchGatherSplit,
@@ -46,13 +53,6 @@ from geartrain.strategies.model_parallel.layer_sharding.verification import (
 from geartrain.strategies.model_parallel.layer_sharding.verification_model import VerificationModel, upcast_to_fp32
 from geartrain.strategies.model_parallel.layer_sharding.vocab_parallel import VocabEmbeddingSplit, VocabHeadSplit
 from geartrain.strategies.model_parallel.layout.fsdp_units import has_no_empty_shard
-from geartrain.training.analysis.model_blocks import block_names
-from geartrain.training.analysis.structure import TensorParallelLinearPair
-from geartrain.training.analysis.tp_analysis import analyze_tensor_parallelism, is_linear
-from geartrain.training.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
-from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
-from geartrain.training.task.loss_group import call_in_loss_group
 
 VERIFICATION_BATCH_SIZE = 2
 """Number of samples in the batch on which sharded modules are compared with their unsharded originals."""

@@ -13,13 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.model.analysis.tp_analysis import output_dim
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import (
     ModuleSplit,
     local_parameter,
     replace_linear_forward,
 )
-from geartrain.training.analysis.tp_analysis import output_dim
 
 
 @dataclass(frozen=True, kw_only=True)

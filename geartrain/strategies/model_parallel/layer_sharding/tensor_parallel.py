@@ -13,6 +13,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from geartrain.core.model.analysis.tp_analysis import output_dim
+from geartrain.core.model.side_effects import override_attributes
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import (
     Forward,
@@ -26,8 +28,6 @@ from geartrain.strategies.model_parallel.layer_sharding.base import (
     substituted_parameters,
     wrap_forward,
 )
-from geartrain.training.analysis.tp_analysis import output_dim
-from geartrain.training.side_effects import override_attributes
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from geartrain.core.model.analysis.structure import TensorParallelLinearPair
 from geartrain.strategies.model_parallel.layer_sharding.activation_splits import SequenceParallelSplit
 from geartrain.strategies.model_parallel.layer_sharding.tensor_parallel import (
     ColumnRowLinearPair,
@@ -14,7 +15,6 @@ from geartrain.strategies.model_parallel.layer_sharding.tensor_parallel import (
 )
 from geartrain.strategies.model_parallel.layer_sharding.verification import SplitMismatchError, verify_sharded_block
 from geartrain.strategies.model_parallel.layer_sharding.verification_model import VerificationModel
-from geartrain.training.analysis.structure import TensorParallelLinearPair
 
 _NUM_HEADS_ATTR_PATTERN = re.compile(r"(num_|n_?)\w*heads?|heads")
 _HIDDEN_SIZE_ATTR_PATTERN = re.compile(r"(embed|inner|attn)_dim|(hidden|all_head)_size|d_model|n_embd|dim")

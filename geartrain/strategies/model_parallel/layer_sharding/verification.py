@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from geartrain.common.tensor_trees import tensors_in
 from geartrain.common.torch_compat import DispatchMode
+from geartrain.core.task.dropout import DropoutDisabled
 from geartrain.strategies.model_parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.strategies.model_parallel.layer_sharding.base import ModuleSplit, apply_splits, first_tensor_argument
 from geartrain.strategies.model_parallel.layer_sharding.thread_ranks import run_ranks_as_threads
@@ -20,7 +21,6 @@ from geartrain.strategies.model_parallel.layer_sharding.verification_model impor
     copy_arguments,
     copy_sharing_weights,
 )
-from geartrain.training.task.dropout import DropoutDisabled
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.tensor_trees import tensors_in
-from geartrain.training.side_effects import preserved_buffers
+from geartrain.core.model.side_effects import preserved_buffers
 
 _NUM_SHARED_WEIGHT_OFFSETS = 61
 _SHARED_WEIGHT_OFFSET_STRIDE = 16

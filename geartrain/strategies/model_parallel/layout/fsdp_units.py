@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from math import prod
 
-from geartrain.training.analysis.structure import Block
-from geartrain.training.layout import ParallelLayout
+from geartrain.core.layout import ParallelLayout
+from geartrain.core.model.analysis.structure import Block
 
 Shape = Sequence[int]
 

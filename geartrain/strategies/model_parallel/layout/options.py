@@ -8,7 +8,7 @@ from typing import Any, get_args
 
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.common.option_strings import parse_key_values
-from geartrain.training.layout import ActivationCheckpoint, BlockPlan, MeshAxes
+from geartrain.core.layout import ActivationCheckpoint, BlockPlan, MeshAxes
 
 _SHARD_FIELDS = ("param_shard", "grad_shard", "optim_shard")
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.layout import PipelineScheduleName, schedule_accepts_microbatches
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
     ScheduleOp,
     gpipe_schedule,
     interleaved_1f1b_schedule,
     one_f_one_b_schedule,
 )
-from geartrain.training.layout import PipelineScheduleName, schedule_accepts_microbatches
 
 
 def actions_by_stage(

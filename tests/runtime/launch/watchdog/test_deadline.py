@@ -13,10 +13,10 @@ import torch
 import geartrain as gt
 from geartrain.common.errors import RankFailed
 from geartrain.common.torch_compat import make_local_store
+from geartrain.core.trace.rank_log import RankLog
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog import deadline
 from geartrain.runtime.launch.watchdog.rank_watchdog import RankWatchdog
-from geartrain.training.trace.rank_log import RankLog
 from tests.raising import raises_with
 from tests.runtime.small_task import small_task
 

@@ -10,13 +10,13 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from geartrain.core.trace.rank_log import RankLog
 from geartrain.runtime.launch.launcher_env import LaunchEnv
 from geartrain.runtime.launch.loopback import create_server_store
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog import liveness
 from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor
 from geartrain.runtime.launch.watchdog.traffic import ProgressMeter
-from geartrain.training.trace.rank_log import RankLog
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection")
 

@@ -14,10 +14,10 @@ import torch.distributed as dist
 
 from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.common.progress import note_progress
+from geartrain.core.services import ServicePlacement
+from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.watchdog import deadline
 from geartrain.runtime.real.engine import RealEngine
-from geartrain.training.core.services import ServicePlacement
-from geartrain.training.trace.rank_log import RunRecord
 from tests.raising import raises_with
 from tests.runtime import programs
 

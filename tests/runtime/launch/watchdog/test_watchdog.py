@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from geartrain.core.trace.rank_log import CommOp, RankLog
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.hang_diagnosis import diagnose_hang
 from geartrain.runtime.launch.watchdog.heartbeat import (
@@ -19,7 +20,6 @@ from geartrain.runtime.launch.watchdog.heartbeat import (
 )
 from geartrain.runtime.launch.watchdog.watchdog import Watchdog
 from geartrain.runtime.real.logging_process_group import RecordedWork
-from geartrain.training.trace.rank_log import CommOp, RankLog
 
 TIMEOUT = 1.0
 HEALTHY_WATCH_SECONDS = 2.5

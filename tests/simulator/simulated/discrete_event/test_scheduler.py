@@ -12,13 +12,13 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from geartrain.common.errors import GeartrainError, RankFailed
+from geartrain.core.context import Context
+from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import ConstantCompute, Roofline
 from geartrain.simulator.simulated.discrete_event.network import FluidNetwork
 from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler, SimEvent, SimulationStopped
 from geartrain.simulator.simulated.engine import SimulatedEngine
-from geartrain.training.core.context import Context
-from geartrain.training.trace.time_breakdown import compute_run_time_breakdown
 
 CLUSTER = load_cluster("ethernet-10g")
 

@@ -5,10 +5,10 @@ import torch
 from torch.distributed.fsdp import fully_shard
 
 import geartrain as gt
+from geartrain.checkpoint.files import latest_checkpoint
+from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.strategies import parse
-from geartrain.training.checkpoint.files import latest_checkpoint
-from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
 from tests.strategies.model_parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp

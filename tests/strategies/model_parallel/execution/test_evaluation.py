@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.training.task.evaluation import evaluate_metrics
+from geartrain.core.task.evaluation import evaluate_metrics
 
 WIDTH = 64  # so that the weights are large enough to be gathered on demand
 NUM_BLOCKS = 6

@@ -9,13 +9,13 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from geartrain.checkpoint.files import latest_checkpoint
+from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.common.errors import StrategyError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.strategies import parse
-from geartrain.training.checkpoint.files import latest_checkpoint
-from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.trainer import Trainer
+from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER
 from tests.strategies.model_parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp

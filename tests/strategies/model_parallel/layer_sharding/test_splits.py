@@ -8,6 +8,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import StrategyError
+from geartrain.core.layout import BlockPlan, ParallelLayout
+from geartrain.core.task.definition import Task
 from geartrain.strategies.model_parallel.layer_sharding.activation_splits import BatchGatherSplit
 from geartrain.strategies.model_parallel.layer_sharding.base import apply_splits
 from geartrain.strategies.model_parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit
@@ -18,8 +20,6 @@ from geartrain.strategies.model_parallel.layer_sharding.verification_model impor
     copy_with_random_weights,
 )
 from geartrain.strategies.model_parallel.layer_sharding.vocab_parallel import VocabHeadSplit
-from geartrain.training.layout import BlockPlan, ParallelLayout
-from geartrain.training.task.definition import Task
 from tests.architectures import ARCHITECTURES
 from tests.plain_loop import grouped_adamw
 

@@ -1,0 +1,292 @@
+"""Run a distributed strategy inside an existing training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from torch import nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from geartrain.attach.combined_optimizer import CombinedOptimizer, separate_optimizers
+from geartrain.attach.fsdp_replicas import attach_to_shards, sharded_replica_context
+from geartrain.attach.hook_dispatch import HookDispatcher
+from geartrain.attach.job import AttachedJob
+from geartrain.attach.registry import ATTACHED_LOOPS
+from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.wrappers import check_model_not_distributed, check_optimizer_not_distributed
+from geartrain.common.errors import StrategyError
+from geartrain.core.batch_weights import ValidatedBatchWeight
+from geartrain.core.context import Context
+from geartrain.core.elastic import unsupported_strategy_error
+from geartrain.core.gradients.backward import optimizer_parameters
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.hooks import TrainingLoop, hint_if_slow
+from geartrain.core.initial_sync import broadcast_initial_state, check_same_configuration
+from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
+from geartrain.core.optim.shardability import reject_lbfgs
+from geartrain.core.strategy import Requirements, Strategy
+from geartrain.runtime.init import init
+
+_HINT_PATIENCE_SECONDS = 5.0
+
+
+def attach(
+    strategy: Strategy | str,
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: Optimizer | Sequence[Optimizer],
+    ctx: Context | None = None,
+    *,
+    schedulers: Sequence[Any] = (),
+    scaler: GradScaler | None = None,
+    state: Sequence[Any] = (),
+    num_microbatches: int = 1,
+    batch_weight: Callable[[], float] | None = None,
+    skip_unused: bool = False,
+    last_backward: Callable[[], bool] | None = None,
+) -> AttachedJob:
+    """Train `model` across all workers until `job.finish()`, without changing the body of the training loop.
+
+        g <- sum_i weight_i * g_i      at the end of backward, before clipping and the step; weight_i = 1 / W
+
+    With every strategy, gradients are final after `backward()`, and weights after `step()`.
+
+    Worker 0 first broadcasts its parameters, buffers and optimizer state. `job.shard` then divides each batch among the
+    workers. On a fixed cluster, each may instead load its own batches, as with DistributedDataParallel. The loop
+    computes a mean loss, and divides it by the number of accumulation steps, as it would in a single process. For a
+    summed loss, give `job.shard` or `job.steps` the argument `loss_reduction="sum"`.
+
+    Each `optimizer.step()` ends a step in the run record, so the loop should not mark steps itself. In addition to the
+    strategy's own communication, attaching costs one broadcast of the model and two all-gathers of at most 40
+    bytes.
+
+    If `fully_shard` has sharded the model over a mesh of only some workers, each such mesh is a replica, and the
+    strategy runs between the ranks that hold the same shard. W is then the number of replicas, and only backward passes
+    that reduce gradients count as micro-batches.
+
+    With `GEARTRAIN_JOIN` or after `init(join=...)`, this launch is one node of an elastic job. The loop must then get
+    its steps from `job.shard` or `job.steps`, because a node that joins skips the earlier ones.
+
+    Models or optimizers that already communicate, and optimizers that step during backward are rejected. Of the
+    strategies that exchange gradients, only `ddp` accepts sparse ones. Batch norm statistics are not synchronized.
+
+    Args:
+        strategy: An attachable strategy, or a string such as "diloco:period=50".
+        model: The module or modules that hold every trained parameter. Their state dict keys do not change.
+        optimizer: The loop's optimizer, or all of them. If any other updates the model, `RunError` is raised.
+        ctx: The context returned by `geartrain.init()`, which is called by default.
+        schedulers: The learning rate schedulers. They are part of `job.state_dict()`, and are sent to nodes that join.
+        scaler: The loop's `GradScaler`. Each node of an elastic job may have its own, or none.
+        state: Other objects with `state_dict` and `load_state_dict` to save and send, such as a moving average.
+            Modules among them are averaged over the replicas when the job ends.
+        num_microbatches: Backward passes per optimizer step. Only the last one communicates. This and `last_backward`
+            are read from an optimizer that Accelerate has prepared.
+        batch_weight: Returns this worker's fraction of the global batch; called once per step, during the last backward
+            pass. For own batches of unequal size; the default is 1 / W. The fractions must sum to 1, or `RunError`
+            is raised. Adds an 8-byte all-gather per step.
+        last_backward: Called once per backward pass; returns whether it is the last of its step. Use it when the number
+            of accumulation steps varies, e.g. at the end of an epoch. All workers must return the same value. By
+            default every `num_microbatches`-th pass is the last.
+        skip_unused: If True, a parameter that no worker used keeps `grad=None`, so the optimizer skips it. Adds an
+            all-reduce of one byte per parameter tensor. If False, its gradient is zero.
+
+    Raises:
+        StrategyError: If the strategy, model and optimizer are incompatible.
+
+    Example:
+        job = attach("auto", model, optimizer, schedulers=[scheduler])
+        loader = job.shard(loader)
+        for epoch in job.epochs(3):
+            for inputs, targets in loader:
+                ...  # unchanged
+        job.finish()
+    """
+    strategy = _resolve_strategy(strategy)
+    if batch_weight is not None and not callable(batch_weight):
+        raise StrategyError(
+            "batch_weight must be a function that returns this worker's fraction of the global batch, "
+            f"got {batch_weight!r}.\n"
+            "  omit it if all local batches have the same size, or pass batch_weight=lambda: local_size / global_size"
+        )
+    if not isinstance(model, nn.Module):
+        model = nn.ModuleList(model)
+    user_optimizers = _as_list(optimizer)
+    combined_optimizer = _combine_optimizers(user_optimizers)
+    accumulation = getattr(user_optimizers[0], "gradient_state", None)  # Accelerate's
+    if accumulation is not None and num_microbatches == 1:
+        num_microbatches = accumulation.num_steps
+        last_backward = last_backward or (lambda: bool(accumulation.sync_gradients))
+    ctx = ctx or init()
+
+    with ExitStack() as cleanup:
+        prepared = cleanup.enter_context(strategy.prepare_user_model(model))
+        replicas = sharded_replica_context(strategy, model, ctx)
+        strategy_ctx = replicas or ctx
+        loop = TrainingLoop(
+            model=model,
+            optimizer=combined_optimizer,
+            num_microbatches=num_microbatches,
+            batch_weight=_batch_weight_or_equal(batch_weight, strategy_ctx),
+            skip_unused=skip_unused,
+        )
+        _check_attachable(strategy, loop, strategy_ctx, on_shards=replicas is not None)
+        check_same_configuration(str(strategy), loop, strategy_ctx)
+        broadcast_initial_state(loop, strategy_ctx)
+
+        dispatcher = HookDispatcher(loop, strategy_ctx, last_backward, scaler)
+        if replicas is None:
+            step_hooks = prepared.attach(ctx, dispatcher.strategy_loop)
+            hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
+        else:
+            step_hooks = attach_to_shards(prepared, replicas, dispatcher.strategy_loop)
+        cleanup.callback(step_hooks.close)
+        if step_hooks.owns_step:
+            _check_can_own_step(strategy, user_optimizers)
+        cleanup.callback(dispatcher.close)
+        dispatcher.register_hooks(step_hooks, user_optimizers)
+
+        driver = _create_driver(strategy, dispatcher, ctx, ctx.num_workers // strategy_ctx.num_workers)
+        cleanup.callback(driver.close)
+        job = AttachedJob(driver, scaler, cleanup.pop_all())
+        cleanup.callback(job.close)
+        job.register(schedulers=_as_list(schedulers), state=_as_list(state))
+        cleanup.pop_all()
+    return job
+
+
+def _resolve_strategy(strategy: object) -> Strategy:
+    if isinstance(strategy, str):
+        from geartrain.strategies import parse
+
+        return parse(strategy)
+    if not isinstance(strategy, Strategy):
+        raise StrategyError(
+            f"attach expects a strategy, got {strategy!r}.\n"
+            '  pass one like geartrain.DiLoCo(period=50), or a string like "auto"'
+        )
+    return strategy
+
+
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, Sequence) else [value]
+
+
+def _combine_optimizers(user_optimizers: Sequence[Optimizer]) -> Optimizer:
+    optimizers = [innermost_optimizer(optimizer) for optimizer in user_optimizers]
+    if not optimizers or len(set(optimizers)) < len(optimizers):
+        raise StrategyError("attach expects one or more optimizers, each of them once")
+    if len(optimizers) == 1:
+        return optimizers[0]
+    return CombinedOptimizer(optimizers)
+
+
+def _batch_weight_or_equal(batch_weight: Callable[[], float] | None, ctx: Context) -> Callable[[], float]:
+    if batch_weight is None:
+        return lambda: 1 / ctx.num_workers
+    return ValidatedBatchWeight(batch_weight, ctx)
+
+
+def _create_driver(strategy: Strategy, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> StepDriver:
+    if ctx.elastic is None:
+        return StepDriver(dispatcher, ctx, replica_size)
+    from geartrain.attach.elastic_driver import ElasticStepDriver
+
+    return ElasticStepDriver(dispatcher, ctx, replica_size, strategy)
+
+
+def _check_can_own_step(strategy: Strategy, user_optimizers: Sequence[Optimizer]) -> None:
+    if len(user_optimizers) > 1:
+        raise StrategyError(
+            f"{strategy.name} decides when the optimizer steps, so it needs one, got {len(user_optimizers)}.\n"
+            "  use one optimizer with parameter groups, or a strategy like ddp or diloco"
+        )
+    [optimizer] = user_optimizers
+    if optimizer is not innermost_optimizer(optimizer):
+        raise StrategyError(
+            f"{strategy.name} and {type(optimizer).__name__} both control when the optimizer steps.\n"
+            "  pass the unwrapped optimizer to attach, or use a strategy like ddp"
+        )
+
+
+def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on_shards: bool = False) -> None:
+    """Raise `StrategyError` if the strategy, model and optimizer are incompatible. Does not communicate."""
+    model = loop.model
+    optimizer = loop.optimizer
+    if ctx.role != "worker":
+        raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers can attach a training loop")
+    if not strategy.requirements.attachable:
+        raise _not_attachable_error(strategy, ctx.num_workers)
+    if ctx.elastic is not None and not strategy.supports_elastic:
+        raise unsupported_strategy_error(strategy)
+    if strategy.requirements.dynamic_batch_size and isinstance(loop.batch_weight, ValidatedBatchWeight):
+        raise StrategyError(
+            f"{strategy} lets a slow worker skip steps, but batch_weight needs all workers in each.\n"
+            "  give all workers the same batch size, and leave out batch_weight"
+        )
+    if loop.num_microbatches < 1:
+        raise StrategyError(f"num_microbatches must be at least 1, got {loop.num_microbatches}")
+    num_microbatches = strategy.num_microbatches
+    if num_microbatches not in (1, loop.num_microbatches):
+        raise StrategyError(
+            f"{strategy} has {num_microbatches} micro-batches per step, but the loop has {loop.num_microbatches}; "
+            "set `num_microbatches` only in attach(num_microbatches=...)"
+        )
+    if not on_shards:
+        check_model_not_distributed(model)
+    optimizers = separate_optimizers(optimizer)
+    for part in optimizers:
+        check_optimizer_not_distributed(part)
+        # Each worker would choose its step size and number of backward passes from its own loss.
+        if ctx.num_workers > 1 or ctx.elastic is not None:
+            reject_lbfgs(part)
+    parameters = trainable_parameters(model)
+    if not parameters:
+        raise StrategyError("the model has no parameter that requires a gradient; nothing would be trained")
+    model_parameters = set(model.parameters())
+    foreign_params = [parameter for parameter in optimizer_parameters(optimizer) if parameter not in model_parameters]
+    if foreign_params:
+        raise StrategyError(
+            f"the optimizer has {len(foreign_params)} parameter(s) that are not in the model and would not be "
+            "synchronized.\n"
+            "  pass all modules: attach(strategy, [first, second], optimizer)"
+        )
+    if any(obj in ATTACHED_LOOPS for obj in [*optimizers, *parameters]):
+        raise StrategyError("a strategy is already attached to this model or optimizer; call job.finish() first")
+
+
+def _not_attachable_error(strategy: Strategy, num_workers: int) -> StrategyError:
+    """Return an error that explains why `strategy` cannot run in a user's training loop, and lists alternatives."""
+    services = strategy.roles(num_workers).services
+    if strategy.attach_unsupported_reason:
+        reason = strategy.attach_unsupported_reason
+    elif services:
+        reason = (
+            f"it needs {len(services)} {services[0].name}(s), which store the weights and run the optimizer, "
+            "so the optimizer, the schedulers and the clipping of your loop would have no effect"
+        )
+    else:
+        reason = "it builds the model and the optimizer itself, from a task"
+    lines = [f"{strategy.name} cannot be attached to a loop: {reason}."]
+
+    if strategy.effect == "exact" and strategy.task_kind is None and num_workers > 1:
+        lines.append("attach ddp instead: it gives the same weights, up to rounding")
+
+    task_hint = f"to train your model with {strategy.name}, write it as a task, and pass that to geartrain.train"
+    if services:
+        task_hint += f", which also starts the {services[0].name}(s)"
+    lines.append(task_hint)
+    lines.append(f"attachable: {', '.join(_attachable_strategy_names(Strategy))}")
+    return StrategyError("\n  ".join(lines))
+
+
+def _attachable_strategy_names(strategy_cls: Any) -> list[str]:
+    """Return the names of all imported attachable strategies, skipping unnamed base classes."""
+    names = set()
+    for subclass in strategy_cls.__subclasses__():
+        names.update(_attachable_strategy_names(subclass))
+    requirements = strategy_cls.requirements  # a property object, unless the class declares fixed requirements
+    if isinstance(requirements, Requirements) and requirements.attachable and "name" in vars(strategy_cls):
+        names.add(strategy_cls.name)
+    return sorted(names)

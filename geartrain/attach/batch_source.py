@@ -1,0 +1,254 @@
+"""Reads a user's `DataLoader` in the same order on all workers, and loads only the samples that each one needs."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import math
+import sys
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+
+from geartrain.common.errors import StrategyError
+from geartrain.common.torch_compat import tree_map
+from geartrain.core.task.rng import fork_rng
+
+SampleOrder = list[Tensor]
+"""The states of PyTorch's global CPU generator and of the loader's own, which decide the order of an epoch."""
+
+_CHECKED_VALUES = 8  # of each array in a stream's sample
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepSamples:
+    """The global batches of one step: lists of indices, or for a stream, of samples.
+
+    Attributes:
+        next_order: In the last step of an epoch, the order of the next one. Otherwise None.
+    """
+
+    batches: list[Sequence[Any]]
+    next_order: SampleOrder | None = None
+
+
+class BatchSource:
+    """The parts of a `DataLoader`, which Accelerate may have prepared.
+
+    Attributes:
+        loader: The plain loader.
+        prepared: Accelerate's wrapper, if there is one.
+        batch_size: The loader's. Individual batches may have other sizes.
+        batches_per_step: How many batches the job accumulates.
+        exhausts_sampler: Whether to ask the sampler for more after its last batch, which draws random numbers.
+
+    Raises:
+        StrategyError: If the loader's batches cannot be divided.
+    """
+
+    def __init__(self, loader: Any, batches_per_step: int) -> None:
+        self.batches_per_step = batches_per_step
+        self.exhausts_sampler = True
+        self.prepared = loader if hasattr(loader, "base_dataloader") else None
+        self.loader = getattr(loader, "base_dataloader", loader)
+        if not isinstance(self.loader, DataLoader) or self.loader.batch_sampler is None:
+            raise StrategyError(
+                f"expected a DataLoader with a batch_size or a batch_sampler, got a {type(loader).__name__} without.\n"
+                "  loop over job.steps(count, batch_size=...), and take the rows job.share of each batch"
+            )
+        self.dataset: Any = self.loader.dataset
+        self._batch_sampler: Any = self.loader.batch_sampler
+        if self.prepared is not None:
+            self._remove_sharding_of_accelerate()
+        self.is_stream = isinstance(self.dataset, IterableDataset)
+        self._sampler: Any = getattr(self._batch_sampler, "sampler", None)
+        if isinstance(self._sampler, DistributedSampler) and self._sampler.num_replicas > 1:
+            raise StrategyError(
+                "the loader has a DistributedSampler, so its batches would be divided twice.\n"
+                "  use shuffle=True instead, with the global batch size"
+            )
+        self._requests = _Requests()
+        self._index_loader: DataLoader[Any] | None = None
+        self._num_epochs_read = 0
+        self._generators = self._find_generators()
+        self.batch_size: int = getattr(self._batch_sampler, "batch_size", None) or self._first_batch_size()
+
+    def _remove_sharding_of_accelerate(self) -> None:
+        accelerate = sys.modules["accelerate.data_loader"]
+        if isinstance(self.dataset, accelerate.IterableDatasetShard):
+            self.dataset = self.dataset.dataset
+        if isinstance(self._batch_sampler, accelerate.BatchSamplerShard):
+            self._batch_sampler = self._batch_sampler.batch_sampler
+            sampler = getattr(self._batch_sampler, "sampler", None)
+            if type(sampler) is torch.utils.data.RandomSampler:  # it gets another generator only on several processes
+                sampler.generator = self.loader.generator
+
+    def _find_generators(self) -> list[torch.Generator]:
+        generators = [torch.default_generator]
+        for owner in (self.loader, self._batch_sampler, self._sampler):
+            generator = getattr(owner, "generator", None)
+            is_seeded_by_epoch = hasattr(owner, "set_epoch")
+            if isinstance(generator, torch.Generator) and generator not in generators and not is_seeded_by_epoch:
+                generators.append(generator)
+        return generators
+
+    def _first_batch_size(self) -> int:
+        with self._using(self.seeded_order(0), seed=0):
+            return len(next(iter(self._batch_sampler)))
+
+    def set_batch_size(self, batch_size: int) -> None:
+        """Form batches of another size from the same sequence of samples. The user's loader does not change."""
+        if batch_size == self.batch_size:
+            return
+        if not isinstance(self._batch_sampler, BatchSampler):
+            raise StrategyError(
+                f"the job's loader has batches of {batch_size}, and this node's batch sampler of {self.batch_size}.\n"
+                "  give all nodes the same batch sampler"
+            )
+        self._batch_sampler = copy.copy(self._batch_sampler)
+        self._batch_sampler.batch_size = batch_size
+        self.batch_size = batch_size
+
+    @property
+    def num_batches(self) -> int | None:
+        """The batches of an epoch, if that is known."""
+        try:
+            if not self.is_stream:
+                return len(self._batch_sampler)
+            if self.loader.drop_last:
+                return len(self.dataset) // self.batch_size
+            return math.ceil(len(self.dataset) / self.batch_size)
+        except TypeError:
+            return None
+
+    # --- order ---
+
+    def current_order(self) -> SampleOrder:
+        """Return the order in which the plain loader would read now."""
+        return [generator.get_state() for generator in self._generators]
+
+    def seeded_order(self, seed: int) -> SampleOrder:
+        """Return an order that depends only on `seed`."""
+        return [torch.Generator().manual_seed(seed + index).get_state() for index in range(len(self._generators))]
+
+    def _set_order(self, order: SampleOrder) -> None:
+        for generator, state in zip(self._generators, order, strict=True):
+            generator.set_state(state.cpu().clone())
+
+    @contextmanager
+    def _using(self, order: SampleOrder, seed: int) -> Iterator[None]:
+        """Draw from `order` and advance it. Python's and NumPy's generators start from `seed`."""
+        previous = self.current_order()
+        with fork_rng(seed):
+            self._set_order(order)
+            try:
+                yield
+                order[:] = self.current_order()
+            finally:
+                self._set_order(previous)
+
+    def read_epoch(self, epoch: int, order: SampleOrder | None) -> Iterator[StepSamples]:
+        """Yield an epoch's steps. With an `order`, the script's own random numbers neither matter nor change."""
+        for owner in (self.dataset, self._batch_sampler, self._sampler):
+            if hasattr(owner, "set_epoch"):
+                owner.set_epoch(epoch)
+        batches = self._read_batches()
+        state = list(order or self.current_order())
+        seeds = itertools.count(order_checksum(state))
+
+        def read_step() -> list[Sequence[Any]]:
+            with nullcontext() if order is None else self._using(state, next(seeds)):
+                return list(itertools.islice(batches, self.batches_per_step))
+
+        current = read_step()
+        if not current:
+            raise StrategyError(f"the loader has no batch in epoch {epoch}; check its dataset and drop_last")
+        while following := read_step():
+            yield StepSamples(batches=current)
+            current = following
+        if order is None:
+            state = self.current_order()
+        yield StepSamples(batches=current, next_order=state)
+
+    def _read_batches(self) -> Iterator[Sequence[Any]]:
+        generator = self.loader.generator
+        if self.is_stream:
+            yield from self._new_loader(
+                batch_size=self.batch_size, drop_last=self.loader.drop_last, collate_fn=list, generator=generator
+            )
+            return
+        # A DataLoader draws its workers' seed before its sampler starts. Doing so too keeps the script's order.
+        torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+        limit = None if self.exhausts_sampler else self.num_batches
+        for batch in itertools.islice(self._batch_sampler, limit):
+            yield list(batch)
+
+    # --- loading ---
+
+    def load_indices(self, batches: Iterator[Sequence[Any]]) -> Iterator[Any]:
+        """Start loading these batches of indices, in place of earlier ones. Worker processes are reused."""
+        self._requests.batches = batches
+        if self._index_loader is None:
+            seed = order_checksum(self.current_order()) + self._num_epochs_read  # it draws no random number
+            self._index_loader = self._new_loader(
+                batch_sampler=self._requests,
+                collate_fn=self.loader.collate_fn,
+                pin_memory=self.loader.pin_memory,
+                persistent_workers=self.loader.num_workers > 0,
+                generator=torch.Generator().manual_seed(seed),
+            )
+        return iter(self._index_loader)
+
+    def renew_workers(self) -> None:
+        """Call for each epoch. As in the plain loader, only persistent workers keep their copy of the dataset."""
+        self._num_epochs_read += 1
+        if not self.loader.persistent_workers:
+            self._index_loader = None
+
+    def _new_loader(self, **options: Any) -> DataLoader[Any]:
+        return DataLoader(
+            self.dataset,
+            num_workers=self.loader.num_workers,
+            timeout=self.loader.timeout,
+            worker_init_fn=self.loader.worker_init_fn,
+            multiprocessing_context=self.loader.multiprocessing_context,
+            prefetch_factor=self.loader.prefetch_factor,
+            **options,
+        )
+
+    def checksum(self, step: StepSamples) -> int:
+        """Return a number that is equal on workers that have read the same step, whatever their hardware."""
+        batch = step.batches[0]
+        ends = tree_map(_summary, [len(batch), batch[0], batch[-1]])
+        return zlib.crc32(repr(ends).encode())
+
+
+class _Requests:
+    """A batch sampler whose batches can be replaced, which a `DataLoader` does not allow for the sampler itself."""
+
+    batches: Iterator[Sequence[Any]]
+
+    def __iter__(self) -> Iterator[Sequence[Any]]:
+        return self.batches
+
+
+def order_checksum(order: SampleOrder) -> int:
+    """Return 32 bits that depend on all generators of `order`."""
+    return zlib.crc32(torch.cat(order).cpu().numpy().tobytes())
+
+
+def _summary(value: Any) -> Any:
+    if isinstance(value, Tensor | np.ndarray | np.generic):
+        return [_summary(item) for item in value.reshape(-1)[:_CHECKED_VALUES].tolist()]
+    if isinstance(value, float):
+        return value > 0  # any digit could be rounded differently
+    if isinstance(value, int | str | bytes):
+        return value
+    return None

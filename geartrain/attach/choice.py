@@ -1,0 +1,31 @@
+"""What a user's loop sees of hooks that choose their strategy."""
+
+from __future__ import annotations
+
+from typing import Protocol, runtime_checkable
+
+from geartrain.core.strategy import Strategy
+
+
+@runtime_checkable
+class ChoosesStrategy(Protocol):
+    """`StepHooks` that choose a strategy after the first steps of a user's loop.
+
+    Attributes:
+        syncs_repeatedly: Whether the loop synchronizes gradients several times in a step, as a GAN does.
+    """
+
+    syncs_repeatedly: bool
+
+    @property
+    def chosen(self) -> Strategy | None:
+        """The current strategy, or None before the first choice. An elastic job has one from the start."""
+
+    def prepare_to_join(self) -> None:
+        """Called before the first step of an elastic job, once any checkpoint is loaded."""
+
+    def set_remaining_steps(self, count: int) -> None:
+        """Say how many more steps the loop will take, if that is known."""
+
+    def use_shared_order(self) -> None:
+        """Say that the job divides each global batch, so that all workers' samples have the same distribution."""

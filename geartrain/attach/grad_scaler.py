@@ -1,0 +1,110 @@
+"""Lets attached loops follow a `GradScaler`.
+
+A scaler has no hooks, and skips `optimizer.step()` without a trace. Where each worker has its own gradients, only some
+workers would skip, and then miss an exchange. So three of its public methods are wrapped while any loop is attached.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from geartrain.core.context import Context
+from geartrain.core.gradients.backward import optimizer_parameters
+from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
+
+if TYPE_CHECKING:
+    from geartrain.attach.registry import AttachedLoopRegistry
+
+
+class GradScalerHooks:
+    """Reports the calls of all enabled scalers to the attached `loops`, until `remove` is called."""
+
+    def __init__(self, loops: AttachedLoopRegistry) -> None:
+        self._originals: dict[str, Any] = {}
+
+        def scale(scaler: GradScaler, outputs: Any) -> Any:
+            for loop in loops.loops_of_this_thread():
+                loop.on_loss_scaled(scaler)
+            return self._originals["scale"](scaler, outputs)
+
+        def unscale_(scaler: GradScaler, optimizer: Optimizer) -> None:
+            loop = loops.find_loop(optimizer)
+            if loop is not None and scaler.is_enabled():
+                loop.before_unscale(optimizer)
+                # A scaler tells optimizers apart by identity, and would unscale again when it steps our wrapper.
+                optimizer = loop.scaler_view or optimizer
+            self._originals["unscale_"](scaler, optimizer)
+
+        def step(scaler: GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+            loop = loops.find_loop(optimizer)
+            if loop is None or not scaler.is_enabled():
+                return self._originals["step"](scaler, optimizer, *args, **kwargs)
+            scaler_step = partial(self._originals["step"], scaler, loop.scaler_view or optimizer, *args, **kwargs)
+            return loop.step_with_scaler(scaler, innermost_optimizer(optimizer), scaler_step)
+
+        for method in (scale, unscale_, step):
+            self._originals[method.__name__] = getattr(GradScaler, method.__name__)
+            setattr(GradScaler, method.__name__, method)
+
+    def remove(self) -> None:
+        """Restore the scaler's own methods."""
+        for name, method in self._originals.items():
+            setattr(GradScaler, name, method)
+
+
+def _gradient_values(parameters: Iterable[Tensor]) -> list[Tensor]:
+    values = []
+    for parameter in parameters:
+        if parameter.grad is None:
+            continue
+        if parameter.grad.is_sparse:
+            parameter.grad = parameter.grad.coalesce()
+            values.append(parameter.grad.values())
+        else:
+            values.append(local_tensor(parameter.grad))
+    return values
+
+
+@torch.no_grad()
+def multiply_gradients(parameters: Iterable[Tensor], factor: float) -> None:
+    """Multiply the gradients in place."""
+    for values in _gradient_values(parameters):
+        values.mul_(factor)
+
+
+@torch.no_grad()
+def unscale_gradients(parameters: Iterable[Tensor], scale: float) -> bool:
+    """Divide the gradients by `scale`. After an overflow, set them to zero and return False."""
+    gradients = _gradient_values(parameters)
+    checks = [values.isfinite().all().to(gradients[0].device) for values in gradients]
+    is_finite = not checks or bool(torch.stack(checks).all())
+    for values in gradients:
+        if is_finite:
+            values.div_(scale)
+        else:
+            values.zero_()
+    return is_finite
+
+
+@torch.no_grad()
+def mark_overflow(optimizer: Optimizer) -> None:
+    """Make a scaler skip this optimizer's update, and lower its scale."""
+    for values in _gradient_values(optimizer_parameters(optimizer)):
+        values.fill_(torch.inf)
+
+
+def use_lowest_scale(scaler: GradScaler, ctx: Context) -> float:
+    """Give the scalers of all workers the lowest of their scales, and return it. All call this between two steps."""
+    scale = torch.tensor([scaler.get_scale()], dtype=torch.float32, device=ctx.device)
+    dist.all_reduce(scale, dist.ReduceOp.MIN, group=ctx.workers)
+    scaler.load_state_dict({**scaler.state_dict(), "scale": float(scale), "_growth_tracker": 0})
+    return float(scale)

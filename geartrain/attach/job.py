@@ -1,0 +1,254 @@
+"""The object that `attach` returns."""
+
+from __future__ import annotations
+
+import atexit
+import sys
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+
+from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.work_split import LossReduction, WorkPlan
+from geartrain.common.errors import StrategyError
+
+if TYPE_CHECKING:
+    from geartrain.attach.sharded_loader import ShardedLoader
+
+PROGRESS_KEY = "job"
+"""The entry of `AttachedJob.state_dict` that does not belong to the strategy."""
+
+
+class AttachedJob:
+    """A distributed job, as one of its training loops sees it. All workers must call its methods at the same points.
+
+    As a context manager, it calls `finish` at the end of the block, or `close` after an error.
+
+    Attributes:
+        ctx: This worker's `Context`, with its `rank` and `device`. In an elastic job it covers only this node.
+        step_hooks: The running strategy, for values such as AdaScale's `progress`.
+    """
+
+    def __init__(self, driver: StepDriver, scaler: GradScaler | None, cleanup: ExitStack) -> None:
+        self.driver = driver
+        self.ctx = driver.ctx
+        self.step_hooks = driver.dispatcher.step_hooks
+        self._scaler = scaler
+        self._cleanup = cleanup
+        self._loader: ShardedLoader | None = None
+        self._is_attached = True
+        atexit.register(self._close_at_exit)
+
+    @property
+    def step(self) -> int:
+        """The number of steps that the job has completed. It jumps when this node joins or catches up."""
+        return self.driver.step
+
+    def register(self, *, schedulers: Sequence[Any] = (), state: Sequence[Any] = ()) -> None:
+        """Add objects that were created after `attach`, which describes the arguments. Call before the first step."""
+        for item in [*schedulers, *state]:
+            if not hasattr(item, "state_dict") or not hasattr(item, "load_state_dict"):
+                raise StrategyError(
+                    f"schedulers and state must have state_dict and load_state_dict, got a {type(item).__name__}"
+                )
+        self.driver.schedulers.extend(schedulers)
+        self.driver.extra_state.extend(state)
+
+    # --- data ---
+
+    def shard(
+        self,
+        loader: Any,
+        *,
+        max_share: int | None = None,
+        local: bool = False,
+        loss_reduction: LossReduction | None = None,
+    ) -> ShardedLoader:
+        """Return a loader that yields this worker's part of each of `loader`'s batches.
+
+        The loader's batch size is the global one, and the loop computes its loss over the samples that it gets.
+        Shares follow the measured speeds in elastic jobs and under `auto`, and are otherwise equal. All workers but the
+        first get new seeds for their global random generators, so that they draw different noise.
+
+        Args:
+            loader: The training `DataLoader`, which Accelerate may have prepared. Of a map-style dataset, each worker
+                loads only its own samples. Each reads all of a stream, and collates only its own.
+            max_share: The most samples of a batch that fit on this worker's device. If the nodes of an elastic job
+                cannot take a whole batch, the rest is dropped, with a warning.
+            local: Whether each node has its own dataset. It then counts by the size of that, and an epoch has as many
+                samples as all datasets together.
+            loss_reduction: Whether the loss is the "mean" or the "sum" over those samples. For a sum, gradients are
+                multiplied by the global batch size over this worker's. Every term of the loss must then be such a
+                sum: a penalty on the weights would count once per worker. FSDP models need a mean.
+                By default a mean is assumed, and the first backward pass raises if it finds a sum.
+
+        Raises:
+            StrategyError: If the loader does not form batches or is already distributed, or the job has a loader.
+        """
+        from geartrain.attach.batch_source import BatchSource
+        from geartrain.attach.sharded_loader import ShardedLoader
+
+        self._check_attached()
+        count = self.driver.dispatcher.strategy_loop.num_microbatches
+        source = BatchSource(loader, count)
+        limit = self._samples_per_step("max_share", max_share)
+        self._loader = ShardedLoader(
+            source, self.driver, unit=count, max_share=limit, local=local, loss_reduction=loss_reduction
+        )
+        for scheduler in self.driver.schedulers:
+            if hasattr(scheduler, "split_batches"):  # Accelerate's would otherwise step once for each process
+                scheduler.split_batches = True
+        return self._loader
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Like `range(count)`, but start at the job's epoch and stop when the job ends. Call `shard` first."""
+        self._check_attached()
+        if self._loader is None:
+            raise StrategyError("job.epochs needs the training data; call loader = job.shard(loader) first")
+        return self._loader.epochs(count)
+
+    def steps(
+        self,
+        count: int,
+        *,
+        batch_size: int | None = None,
+        max_share: int | None = None,
+        loss_reduction: LossReduction | None = None,
+    ) -> Iterator[int]:
+        """Like `range(count)`, but start at the job's step and stop when the job ends. Take one step per iteration.
+
+        Args:
+            batch_size: The global size of each backward pass, of which this worker takes the rows `share`. Without it,
+                the loop reads a sharded loader, or each worker loads its own batches.
+            max_share, loss_reduction: See `shard`.
+        """
+        self._check_attached()
+        if batch_size is not None:
+            plan = WorkPlan(
+                batch=self._samples_per_step("batch_size", batch_size),
+                unit=self.driver.dispatcher.strategy_loop.num_microbatches,
+                max_share=self._samples_per_step("max_share", max_share),
+                loss_reduction=loss_reduction,
+            )
+            if plan != self.driver.plan:
+                self.driver.set_plan(plan)
+        elif max_share is not None:
+            raise StrategyError("max_share limits a share of the global batch; also pass batch_size")
+        elif loss_reduction is not None:
+            raise StrategyError("loss_reduction needs a global batch; also pass batch_size, or give it to job.shard")
+        return self.driver.steps(count, assigns_rows=batch_size is not None)
+
+    def _samples_per_step(self, name: str, samples: int | None) -> int | None:
+        if samples is None:
+            return None
+        if not isinstance(samples, int) or samples < 1:
+            raise StrategyError(f"{name} must be a positive number of samples, got {samples!r}")
+        return samples * self.driver.dispatcher.strategy_loop.num_microbatches
+
+    @property
+    def share(self) -> list[int]:
+        """This worker's rows of the global batch in the current iteration of `steps`. It is never empty."""
+        if self.driver.rows is None:
+            raise StrategyError("job.share is known only inside `for step in job.steps(count, batch_size=...)`")
+        return self.driver.rows
+
+    # --- losses and metrics ---
+
+    def set_loss_denominator(self, count: float | Tensor) -> None:
+        """Weight this worker by the items, such as tokens, over which its loss of this step is a mean.
+
+        Call it once per step, before the last backward pass. Otherwise workers count by their samples.
+        """
+        self._check_attached()
+        self.driver.set_loss_denominator(float(count))
+
+    def observe(self, loss: Tensor) -> None:
+        """Report this worker's mean loss, once per step, for `geartrain status` and strategies that adapt to it."""
+        self._check_attached()
+        self.driver.observe(loss)
+
+    def mean(self, value: float | Tensor) -> float:
+        """Return the mean of a metric over all workers of the job, so that they decide alike. Call between steps."""
+        self._check_attached()
+        return self.driver.mean(float(value))
+
+    # --- state ---
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this worker's state besides its models and optimizers. Call between steps.
+
+        That is the state of the strategy, the position in the data, and the schedulers, scaler and extra state.
+        """
+        self._check_attached()
+        self.driver.end_step_if_taken()
+        strategy_state = self.step_hooks.state_dict()
+        progress = self.driver.state_dict()
+        progress["scaler"] = {} if self._scaler is None else self._scaler.state_dict()
+        return {**strategy_state, PROGRESS_KEY: progress}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state_dict`. Load the models and optimizers too, after `attach`."""
+        self._check_attached()
+        self.driver.end_step_if_taken()
+        self.driver.dispatcher.loaded_weights.has_loaded_state = True
+        strategy_state = dict(state)
+        progress = strategy_state.pop(PROGRESS_KEY, None)
+        self.step_hooks.load_state_dict(strategy_state)
+        if progress is not None:
+            self.driver.load_state_dict(progress)
+            if self._scaler is not None and progress["scaler"]:
+                self._scaler.load_state_dict(progress["scaler"])
+
+    # --- the end ---
+
+    def finish(self) -> None:
+        """End the job, give this worker its final model, and detach the strategy. Later calls do nothing.
+
+        Raises:
+            RunError: If this node has lost its elastic job. Its loops have then ended early, so save before this call.
+            SystemExit: With code 75, if it has left after SIGTERM.
+        """
+        if not self._is_attached:
+            return
+        try:
+            self.driver.finish()
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Detach the strategy without waiting for other workers. An elastic job continues without this node."""
+        self._is_attached = False
+        atexit.unregister(self._close_at_exit)
+        self._cleanup.close()
+
+    def _close_at_exit(self) -> None:
+        has_crashed = hasattr(sys, "last_value")
+        if not has_crashed and not self.driver.is_alone:
+            warnings.warn(
+                "the script has ended without job.finish(), so its model may lack the last updates of other workers; "
+                "call job.finish() before you save the final model",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        self.driver.close()
+
+    def __enter__(self) -> Self:
+        self._check_attached()
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if exc_type is None:
+            self.finish()
+        else:
+            self.close()
+
+    def _check_attached(self) -> None:
+        if not self._is_attached:  # the call would hang or do nothing
+            raise StrategyError("this job has ended; call this before job.finish(), or call attach(...) again")

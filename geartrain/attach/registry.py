@@ -1,0 +1,99 @@
+"""Registry of the training loops in this process that have a strategy attached."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from geartrain.attach.grad_scaler import GradScalerHooks
+from geartrain.attach.wrappers import is_parallel_wrapper, wrapped_after_attach_error
+from geartrain.core.gradients.backward import optimizer_parameters
+
+if TYPE_CHECKING:
+    from geartrain.attach.hook_dispatch import HookDispatcher
+
+
+class AttachedLoopRegistry:
+    """Maps optimizers, parameters and contexts, by identity, to the loop they belong to.
+
+    The loops keep these objects alive. While any loop is registered, PyTorch's global optimizer and module hooks detect
+    other optimizers and wrappers that touch its parameters, including those created after `attach`.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._loops: dict[int, HookDispatcher] = {}
+        self._hooks: list[Any] = []
+
+    def __contains__(self, obj: object) -> bool:
+        return id(obj) in self._loops
+
+    def find_loop(self, obj: object) -> HookDispatcher | None:
+        """Return the loop that an optimizer, parameter or context belongs to, or None."""
+        return self._loops.get(id(obj))
+
+    def loops_of_this_thread(self) -> set[HookDispatcher]:
+        """Return the loops that the calling thread has attached."""
+        with self._lock:
+            return {loop for loop in self._loops.values() if loop.thread is threading.current_thread()}
+
+    def register(self, loop: HookDispatcher, objects: Iterable[object]) -> None:
+        """Register `loop` as the owner of `objects`."""
+        with self._lock:
+            if not self._hooks:
+                self._hooks.append(register_optimizer_step_pre_hook(self._on_optimizer_step))
+                self._hooks.append(register_module_module_registration_hook(self._on_submodule_registered))
+                self._hooks.append(GradScalerHooks(self))
+            for obj in objects:
+                self._loops[id(obj)] = loop
+
+    def observe_calls(self) -> None:
+        """Call the loops' `on_loss` and `on_clip` from now on. Only a job that assigns the work needs them."""
+        from geartrain.common.torch_compat.loop_calls import LoopCallHooks
+
+        with self._lock:
+            if not any(isinstance(hook, LoopCallHooks) for hook in self._hooks):
+                self._hooks.append(LoopCallHooks(self._on_backward, self._on_clip))
+
+    def _on_backward(self, loss: Tensor) -> None:
+        for loop in self.loops_of_this_thread():
+            loop.on_loss(loss)
+
+    def _on_clip(self, limit: str) -> None:
+        for loop in self.loops_of_this_thread():
+            loop.on_clip(limit)
+
+    def unregister(self, loop: HookDispatcher) -> None:
+        """Remove `loop` when its job ends."""
+        with self._lock:
+            self._loops = {key: other for key, other in self._loops.items() if other is not loop}
+            if not self._loops:
+                while self._hooks:
+                    self._hooks.pop().remove()
+
+    def _on_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if optimizer in self:
+            return  # an attached optimizer has its own hooks
+        affected_loops = []
+        for parameter in optimizer_parameters(optimizer):
+            loop = self.find_loop(parameter)
+            if loop is not None and loop not in affected_loops:
+                affected_loops.append(loop)
+        for loop in affected_loops:
+            loop.on_other_optimizer_step(optimizer)
+
+    def _on_submodule_registered(self, module: nn.Module, name: str, submodule: nn.Module | None) -> None:
+        if submodule is None or not is_parallel_wrapper(module):
+            return
+        if any(parameter in self for parameter in submodule.parameters()):
+            raise wrapped_after_attach_error(module)
+
+
+ATTACHED_LOOPS = AttachedLoopRegistry()
+"""Process-wide registry of the training loops with an attached strategy. Simulated ranks, as threads, share it."""

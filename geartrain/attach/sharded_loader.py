@@ -1,0 +1,332 @@
+"""The loader that `job.shard` returns: it yields this worker's part of each global batch, from where the job is."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from geartrain.attach.batch_source import BatchSource, StepSamples, order_checksum
+from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.work_split import BatchShare, LossReduction, Microbatch, WorkPlan, split_each_batch
+from geartrain.common.errors import RunError, StrategyError
+
+SplitBatches = Callable[[Sequence[Sequence[Any]], BatchShare], list[Microbatch]]
+
+_MAX_EMPTY_PASSES = 10_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoadedStep:
+    """One worker's data for a step.
+
+    Attributes:
+        index: The position of the step in its epoch, from 0.
+        batches: The collated micro-batches.
+        factors: For each, the factor of its gradients in a loop that averages the micro-batches' losses.
+        accumulated_fraction: Less than 1 if the epoch ends before the step has its usual number of global batches.
+    """
+
+    epoch: int
+    index: int
+    ends_epoch: bool
+    batches: list[Any]
+    factors: list[float]
+    accumulated_fraction: float
+
+
+class ShardedLoader:
+    """Iterates over the rest of the job's current epoch. Attributes such as `dataset` are those of the user's loader.
+
+    Args:
+        split: One of the functions of `work_split`.
+        unit, max_share, loss_reduction: See `WorkPlan`. A summed loss needs the default `split`.
+        local: Whether each node has its own dataset.
+    """
+
+    def __init__(
+        self,
+        source: BatchSource,
+        driver: StepDriver,
+        *,
+        split: SplitBatches = split_each_batch,
+        unit: int = 1,
+        max_share: int | None = None,
+        local: bool = False,
+        loss_reduction: LossReduction | None = None,
+    ) -> None:
+        self._source = source
+        self._driver = driver
+        self._split = split
+        self._is_local = local
+        self._is_loss_summed = loss_reduction == "sum"
+        self._position = driver.position
+        self._unfinished_epoch: int | None = None
+        self._num_empty_passes = 0
+        self._local_reader: _Reader | None = None
+        steps_per_epoch = None
+        if source.num_batches is not None and not local:
+            steps_per_epoch = math.ceil(source.num_batches / source.batches_per_step)
+        if local and source.num_batches is None:
+            raise StrategyError("local data counts by its size, but this dataset has no length; define its __len__")
+        plan = WorkPlan(
+            batch=source.batch_size * source.batches_per_step,
+            loader_batch=source.batch_size,
+            unit=unit,
+            max_share=max_share,
+            local_samples=len(source.dataset) if local else None,
+            steps_per_epoch=steps_per_epoch,
+            dataset=None if local else source.dataset,
+            loss_reduction=loss_reduction,
+        )
+        driver.set_plan(plan)
+        driver.get_initial_order = source.current_order
+
+    def __getattr__(self, name: str) -> Any:
+        # `self._source` would recurse on the empty object that `copy` creates.
+        return getattr(super().__getattribute__("_source").loader, name)
+
+    def __len__(self) -> int:
+        if self._is_local:
+            total = self._driver.total_local_samples
+            if not total:
+                raise TypeError("with local data, the length of an epoch is known only once this node has joined")
+            return self._num_local_steps(total) * self._source.batches_per_step
+        if self._source.num_batches is None:
+            raise TypeError("the dataset has no length")
+        return self._source.num_batches
+
+    def __iter__(self) -> Iterator[Any]:
+        if self._source.prepared is None:
+            return (batch for batch, _ in self._microbatches())
+        return self._iterate_for_accelerate(self._source.prepared)
+
+    def _microbatches(self) -> Iterator[tuple[Any, bool]]:
+        """Yield each micro-batch, and whether it is the last of the epoch."""
+        for step in self.steps():
+            for index, batch in enumerate(step.batches):
+                self._driver.dispatcher.scale_gradients(step.factors[index])
+                yield batch, step.ends_epoch and index == len(step.batches) - 1
+
+    def _iterate_for_accelerate(self, prepared: Any) -> Iterator[Any]:
+        """Like Accelerate's loader, move the batches to the device and end the accumulation with the epoch."""
+        from accelerate.utils import send_to_device
+
+        device = prepared.device if hasattr(prepared, "device") else prepared.state.device
+        prepared.begin()
+        try:
+            for batch, ends_epoch in self._microbatches():
+                prepared.end_of_dataloader = ends_epoch
+                yield batch if device is None else send_to_device(batch, device)
+        finally:
+            prepared.end()
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Implement `AttachedJob.epochs`."""
+        driver = self._driver
+        if driver.plan.steps_per_epoch is not None:
+            driver.set_length(count * driver.plan.steps_per_epoch)
+        while self._position.epoch < count:
+            if driver.begin_step() is None or self._position.epoch >= count:
+                return
+            epoch = self._position.epoch
+            if self._position.index > 0:
+                driver.enter_running_epoch()
+            yield epoch
+            driver.end_step_if_taken()
+            if not driver.has_ended:
+                self._skip_rest_of_epoch(epoch)
+
+    def _skip_rest_of_epoch(self, epoch: int | None) -> None:
+        """After a `break`, start a new epoch, as the plain loader would."""
+        position = self._position
+        if position.epoch == epoch:
+            # Workers have prefetched different amounts, so their generators may differ.
+            position.start_next_epoch(self._source.seeded_order(order_checksum(position.order)))
+
+    def steps(self) -> Iterator[LoadedStep]:
+        """Yield the remaining steps of the current epoch. The caller must take each before it asks for the next."""
+        driver = self._driver
+        position = self._position
+        driver.end_step_if_taken()
+        if driver.has_ended:
+            self._count_empty_pass()
+            return
+        self._skip_rest_of_epoch(self._unfinished_epoch)
+        share = driver.begin_step()
+        epoch = position.epoch
+        reader = None
+        while share is not None and position.epoch == epoch:
+            if self._is_local:
+                samples, microbatches, batches = self._read_local_step(share)
+            else:
+                if reader is None or reader.index > position.index:
+                    reader = self._open_epoch()
+                if reader.index < position.index:
+                    reader.skip_to(position.index)
+                    driver.dispatcher.restart_timer()
+                samples, microbatches, batches = reader.read(share)
+                if reader.has_waited_for_workers:
+                    driver.dispatcher.restart_timer()
+                driver.check_same_data(self._source.checksum(samples))
+            ends_epoch = samples.next_order is not None
+            num_job_samples = share.batch if self._is_local else sum(len(batch) for batch in samples.batches)
+            factors = driver.assign(microbatches, num_job_samples)
+            if self._is_loss_summed:
+                factors = self._factors_for_sums(factors, samples, microbatches)
+            driver.on_step_end = partial(self._advance, samples)
+            ticket = driver.num_ended_steps
+            yield LoadedStep(
+                epoch=epoch,
+                index=position.index,
+                ends_epoch=ends_epoch,
+                batches=batches,
+                factors=factors,
+                accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,
+            )
+            driver.end_iteration(ticket, must_step=not ends_epoch)
+            if ends_epoch:
+                return
+            share = driver.begin_step()
+        self._unfinished_epoch = None
+        driver.hold_schedules()
+
+    def _factors_for_sums(self, factors: list[float], step: StepSamples, microbatches: list[Microbatch]) -> list[float]:
+        """Scale each micro-batch's sum to an estimate of its global batch's sum, which strategies can average."""
+        scaled = []
+        for factor, batch, microbatch in zip(factors, step.batches, microbatches, strict=True):
+            batch_size = self._source.batch_size if self._is_local else len(batch)
+            scaled.append(factor * batch_size / len(microbatch.samples))
+        return scaled
+
+    def _count_empty_pass(self) -> None:
+        self._num_empty_passes += 1
+        if self._num_empty_passes == _MAX_EMPTY_PASSES:
+            raise RunError(
+                "the job has no more steps for this node, but the loop keeps asking for batches.\n"
+                "  loop over job.epochs(count) or job.steps(count), instead of counting the steps yourself"
+            )
+
+    def _open_epoch(self) -> _Reader:
+        position = self._position
+        if self._driver.is_alone and position.index == 0 and not position.is_restored:
+            position.order = self._source.current_order()
+            steps = self._source.read_epoch(position.epoch, None)
+        else:
+            steps = self._source.read_epoch(position.epoch, position.order)
+
+        def take_step(steps: Iterator[StepSamples], share: BatchShare) -> _TakenStep | None:
+            step = next(steps, None)
+            if step is None:
+                return None
+            return step, self._split(step.batches, share)
+
+        return _Reader(self._source, steps, take_step)
+
+    def _advance(self, samples: StepSamples) -> None:
+        if self._is_local:
+            self._position.local_samples_read += sum(len(batch) for batch in samples.batches)
+        if samples.next_order is None:
+            self._position.index += 1
+            self._unfinished_epoch = self._position.epoch
+        else:
+            self._position.start_next_epoch(samples.next_order)
+            self._unfinished_epoch = None
+
+    # --- data that is local to each node ---
+
+    def _num_local_steps(self, total_samples: int) -> int:
+        return math.ceil(total_samples / (self._source.batch_size * self._source.batches_per_step))
+
+    def _read_local_step(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
+        if self._local_reader is None:
+            self._local_reader = _Reader(self._source, self._endless_local_samples(), self._take_local_step)
+        samples, microbatches, batches = self._local_reader.read(share)
+        if self._position.index + 1 >= self._num_local_steps(share.total_local_samples):
+            samples = replace(samples, next_order=self._position.order)
+        return samples, microbatches, batches
+
+    def _endless_local_samples(self) -> Iterator[Any]:
+        source = self._source
+        first_pass, offset = divmod(self._position.local_samples_read, len(source.dataset))
+        for number in itertools.count(first_pass):
+            steps = source.read_epoch(number, source.seeded_order(number))
+            samples = (sample for step in steps for batch in step.batches for sample in batch)
+            yield from itertools.islice(samples, offset, None)
+            offset = 0
+
+    def _take_local_step(self, samples: Iterator[Any], share: BatchShare) -> _TakenStep:
+        size = max(share.stop - share.start, 1)
+        count = 1
+        if self._split is split_each_batch:
+            count = self._source.batches_per_step
+        elif self._driver.plan.unit > 1:
+            count = math.ceil(size / self._driver.plan.unit)
+        batches: list[Sequence[Any]] = [list(itertools.islice(samples, math.ceil(size / count))) for _ in range(count)]
+        # The exact fraction, since a share is rounded to whole samples.
+        fraction = len(self._source.dataset) / share.total_local_samples
+        microbatches = self._split(batches, replace(share, start=0, stop=share.batch))
+        weighted = [replace(microbatch, weight=microbatch.weight * fraction) for microbatch in microbatches]
+        return StepSamples(batches=batches), weighted
+
+
+_TakenStep = tuple[StepSamples, list[Microbatch]]
+
+
+class _Reader:
+    """Loads steps. Worker processes prefetch on the assumption that the share stays the same, and restart if not.
+
+    Args:
+        items: What `take_step` consumes.
+        take_step: Returns the next step and this worker's part of it, or None at the end.
+
+    Attributes:
+        index: The number of steps that were read or skipped.
+        has_waited_for_workers: Whether the worker processes had no chance to prefetch the last step.
+    """
+
+    def __init__(
+        self,
+        source: BatchSource,
+        items: Iterator[Any],
+        take_step: Callable[[Iterator[Any], BatchShare], _TakenStep | None],
+    ) -> None:
+        self._source = source
+        self._items = items
+        self._take_step = take_step
+        self._share: BatchShare | None = None
+        source.renew_workers()
+        self._loaded: Iterator[Any] = iter(())
+        self.index = 0
+        self.has_waited_for_workers = False
+
+    def skip_to(self, index: int) -> None:
+        deque(itertools.islice(self._items, index - self.index), maxlen=0)
+        self.index = index
+        self._share = None
+
+    def read(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
+        is_restart = not self._source.is_stream and share != self._share
+        self.has_waited_for_workers = self._source.loader.num_workers > 0 and (is_restart or self.index == 0)
+        if is_restart:
+            self._share = share
+            self._items, ahead = itertools.tee(self._items)
+            steps = iter(partial(self._take_step, ahead, share), None)
+            self._loaded = self._source.load_indices(part.samples for _, parts in steps for part in parts)
+        taken = self._take_step(self._items, share)
+        if taken is None:
+            raise RunError(
+                f"the job is at step {self.index} of an epoch, but this loader ends earlier.\n"
+                "  use the dataset and the batch size with which the job began"
+            )
+        self.index += 1
+        samples, microbatches = taken
+        if self._source.is_stream:
+            batches = [self._source.loader.collate_fn(list(microbatch.samples)) for microbatch in microbatches]
+        else:
+            batches = [next(self._loaded) for _ in microbatches]
+        return samples, microbatches, batches

@@ -1,0 +1,508 @@
+"""Counts the steps of a user's loop, and gives each worker its share of them on a fixed cluster."""
+
+from __future__ import annotations
+
+import warnings
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from geartrain.attach.choice import ChoosesStrategy
+from geartrain.attach.fsdp_replicas import is_only_fsdp
+from geartrain.attach.registry import ATTACHED_LOOPS
+from geartrain.attach.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
+from geartrain.common.errors import RunError, StrategyError
+from geartrain.core.context import Context
+from geartrain.core.model.local_shards import is_dtensor, local_tensor
+from geartrain.core.shares import Capacity, SpeedMeter, divide, share_ranges
+from geartrain.core.stateful import on_devices_of
+from geartrain.core.task.rng import seed_rng
+
+if TYPE_CHECKING:
+    from geartrain.attach.hook_dispatch import HookDispatcher
+
+# Under `auto`, workers compare their speeds after this many steps, and then at this interval. Chosen, not measured.
+_FIRST_REBALANCE = 5
+_REBALANCE_INTERVAL = 50
+
+
+@dataclass
+class LoaderPosition:
+    """Where the job is in a sharded loader.
+
+    Attributes:
+        index: The completed steps of this epoch.
+        order: The `SampleOrder` of this epoch. Empty before the first step.
+        local_samples_read: This node's position in its own data.
+        is_restored: Whether the position comes from a checkpoint or another node.
+    """
+
+    epoch: int = 0
+    index: int = 0
+    order: list[Tensor] = field(default_factory=list)
+    local_samples_read: int = 0
+    is_restored: bool = False
+
+    def start_next_epoch(self, order: list[Tensor]) -> None:
+        """Move to the first step of the next epoch."""
+        self.epoch += 1
+        self.index = 0
+        self.order = order
+
+
+class StepDriver:
+    """The steps of a job whose workers never change. `ElasticStepDriver` extends it to nodes that come and go.
+
+    A step is open from `begin_step` until the loop asks for the next one, because schedulers and moving averages are
+    updated after the optimizer. A loop that never asks is only counted.
+
+    Args:
+        ctx: The context of all workers, even if the strategy runs between sharded replicas.
+        replica_size: The workers that together hold one model.
+
+    Attributes:
+        schedulers, extra_state: The objects that follow the job's steps.
+        get_initial_order: Set by a sharded loader.
+        on_step_end: Called once, when the open step ends.
+        num_ended_steps: Counts the steps of this process, and so identifies the open one.
+        has_ended: Whether the job has no more steps for this node.
+        rows: This worker's positions in the global batch, during `steps`.
+        can_declare_sum: False under a library, which has no `loss_reduction`.
+    """
+
+    def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> None:
+        self.dispatcher = dispatcher
+        self.ctx = ctx
+        self.plan = WorkPlan()
+        self.position = LoaderPosition()
+        self.schedulers: list[Any] = []
+        self.extra_state: list[Any] = []
+        self.get_initial_order: Callable[[], list[Tensor]] = list
+        self.on_step_end: Callable[[], None] | None = None
+        self.num_ended_steps = 0
+        self.has_ended = False
+        self.total_local_samples = 0
+        self.rows: list[int] | None = None
+        self.can_declare_sum = True
+        self._is_loss_checked = False
+        self._microbatch_size = 0
+        self._replica_size = replica_size
+        self._completed_steps = 0
+        self._share: BatchShare | None = None  # while a step is open
+        self._fixed_share: BatchShare | None = None
+        self._worker_shares: list[int] | None = None
+        self._num_samples = 0
+        self._num_job_samples = 0
+        self._meter = SpeedMeter()
+        self._group: dist.ProcessGroup | None = None
+        self._has_started = False
+        # It fails on a single sample.
+        has_batch_norm = any(isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d) for module in self._model.modules())
+        self._min_samples = 2 if has_batch_norm else 1
+
+    @property
+    def _model(self) -> nn.Module:
+        return self.dispatcher.strategy_loop.model
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this worker is the job's only one, for good."""
+        return self.ctx.num_workers == 1 and self.ctx.elastic is None
+
+    @property
+    def step(self) -> int:
+        """See `AttachedJob.step`."""
+        if self._share is None:
+            return self._completed_steps + self.dispatcher.num_uncounted_steps
+        return self._completed_steps + self.dispatcher.has_stepped
+
+    @step.setter
+    def step(self, value: int) -> None:
+        self._completed_steps = value
+        self.dispatcher.num_uncounted_steps = 0
+
+    # --- setup ---
+
+    def set_plan(self, plan: WorkPlan) -> None:
+        """Divide each global batch among the workers from now on."""
+        if self.plan.batch is not None or self._has_started:
+            raise StrategyError(
+                "this job already has its training data.\n"
+                "  shard one loader, before the first step; evaluation loaders stay as they are"
+            )
+        if any(is_dtensor(parameter) for parameter in self._model.parameters()) and not is_only_fsdp(self._model):
+            raise StrategyError(
+                "the ranks of a tensor-parallel model need the same samples, so the job cannot divide its batches.\n"
+                "  let each replica load its own batches in job.steps(count)"
+            )
+        if self.dispatcher.has_user_batch_weight:
+            raise StrategyError("the job knows the weights of the shares that it assigns; leave out batch_weight")
+        if self.dispatcher.step_hooks.pace is not None:
+            raise StrategyError(
+                "with period_seconds, a slow worker skips steps, so its share of those batches would be lost.\n"
+                "  leave out period_seconds, or let each worker load its own batches in job.steps(count)"
+            )
+        self._check_loss_reduction(plan.loss_reduction)
+        self.plan = plan
+        if plan.local_samples is None and isinstance(self.dispatcher.step_hooks, ChoosesStrategy):
+            self.dispatcher.step_hooks.use_shared_order()
+        self._prepare_shares()
+        if plan.loss_reduction is None and not self.is_alone:
+            self.dispatcher.on_loss = self._check_loss_is_mean
+            ATTACHED_LOOPS.observe_calls()
+
+    def _check_loss_is_mean(self, loss: Tensor) -> None:
+        # The sum of one sample is also its mean.
+        if self._is_loss_checked or self._share is None or self._microbatch_size < 2 or loss.is_meta:
+            return
+        from geartrain.attach.summed_loss import has_summed_term  # a single worker never needs it
+
+        shapes = {tuple(parameter.shape) for parameter in self._model.parameters()}
+        if not has_summed_term(loss, self._microbatch_size, self.dispatcher.strategy_loop.num_microbatches, shapes):
+            return
+        problem = "the loss seems to be a sum over the batch, but the job weights each worker's loss as a mean"
+        if self.can_declare_sum:
+            raise StrategyError(
+                f'{problem}.\n  give job.shard or job.steps loss_reduction="sum", or "mean" if it is one after all'
+            )
+        self._is_loss_checked = True
+        warnings.warn(f"{problem}; return the mean times the global batch size", RuntimeWarning, stacklevel=1)
+
+    def _check_loss_reduction(self, reduction: str | None) -> None:
+        if reduction not in (None, "mean", "sum"):
+            raise StrategyError(f'loss_reduction must be "mean" or "sum", got {reduction!r}')
+        # FSDP assigns the gradients of its shards itself, so the hooks that scale them would never run.
+        if reduction == "sum" and any(is_dtensor(parameter) for parameter in self._model.parameters()):
+            raise StrategyError(
+                'loss_reduction="sum" needs an unsharded model.\n'
+                "  leave it out, and multiply the mean loss by the global batch size"
+            )
+
+    def set_length(self, num_steps: int) -> None:
+        """Tell the job how many steps it has in all."""
+        step_hooks = self.dispatcher.step_hooks
+        if isinstance(step_hooks, ChoosesStrategy):
+            step_hooks.set_remaining_steps(num_steps - self.step)
+
+    def _start(self) -> None:
+        """Prepare the first step. The loop may have loaded a checkpoint since `attach`."""
+        if self.plan.batch is not None and len(set(steps := self._all_gather(self.step))) > 1:
+            raise RunError(
+                f"the workers have loaded checkpoints of the steps {min(steps):.0f} to {max(steps):.0f}.\n"
+                "  load checkpoints of the same step on all"
+            )
+        if not self.position.order:
+            for state in self.get_initial_order():
+                if self.ctx.num_workers > 1:
+                    sent = state.to(self.ctx.device)
+                    dist.broadcast(sent, group=self._own_group(), group_src=0)
+                    state.copy_(sent)
+                self.position.order.append(state)
+        if self.ctx.rank > 0 and self.plan.batch is not None:
+            self._reseed(self.ctx.rank)
+        if self.dispatcher.step_hooks.pace is not None:
+            self._check_schedulers_are_attached("with period_seconds, a slow worker skips steps")
+
+    def _reseed(self, salt: int) -> None:
+        """Workers of a seeded script would otherwise draw the same noise, dropout masks and random batches."""
+        seed_rng(zlib.crc32(torch.get_rng_state().numpy().tobytes() + f"{salt} {self.step}".encode()))
+
+    def _check_schedulers_are_attached(self, reason: str) -> None:
+        scheduled = [optimizer for optimizer in self.dispatcher.optimizers if "initial_lr" in optimizer.param_groups[0]]
+        if len(self.schedulers) < len(scheduled):
+            raise StrategyError(
+                f"{reason}, and a scheduler that is not attached would fall behind.\n"
+                "  pass all of them in attach(..., schedulers=[scheduler])"
+            )
+
+    # --- steps ---
+
+    def steps(self, count: int, *, assigns_rows: bool) -> Iterator[int]:
+        """Implement `AttachedJob.steps`."""
+        self.set_length(count)
+        self.end_step_if_taken()
+        pace = self.dispatcher.step_hooks.pace
+        while self.step < count:
+            share = self.begin_step()
+            if share is None or self.step >= count:
+                return
+            if pace is not None and not pace.begin_step():
+                self._skip_step()
+                continue
+            if assigns_rows:
+                num_microbatches = self.dispatcher.strategy_loop.num_microbatches
+                microbatches = split_each_batch([range(share.batch // num_microbatches)] * num_microbatches, share)
+                self.assign(microbatches, share.batch)
+                self.rows = list(microbatches[0].samples)
+                if self.plan.loss_reduction == "sum":
+                    batch_size = share.batch // num_microbatches
+                    self.dispatcher.scale_gradients(batch_size / len(self.rows))
+            ticket = self.num_ended_steps
+            yield self.step
+            self.end_iteration(ticket, must_step=True)
+
+    def _skip_step(self) -> None:
+        self.dispatcher.skip_step()
+        for scheduler in self.schedulers:
+            if not isinstance(scheduler, ReduceLROnPlateau):
+                scheduler.step()
+        self._end_step()
+
+    def begin_step(self) -> BatchShare | None:
+        """Return the share of the next step, or None if there is none. This may move `step` and `position`."""
+        self.end_step_if_taken()
+        if self._share is not None or self.has_ended:
+            return self._share
+        self.step = self.step
+        if not self._has_started:
+            self._start()
+            self._has_started = True
+        self._share = self._next_share()
+        self._num_samples = 0
+        if self._share is None:
+            self.has_ended = True
+        else:
+            self.dispatcher.begin_iteration(is_timed=self._follows_speed)
+        return self._share
+
+    def assign(self, microbatches: Sequence[Microbatch], num_job_samples: int) -> list[float]:
+        """Weight this worker by its micro-batches of the open step, and return `LoadedStep.factors`."""
+        weights = [microbatch.weight for microbatch in microbatches]
+        self._num_samples = sum(microbatch.num_counted for microbatch in microbatches)
+        self._num_job_samples = num_job_samples
+        self._microbatch_size = len(microbatches[0].samples)
+        self.dispatcher.assigned_weight = sum(weights) * self._replica_size
+        if len(set(weights)) == 1:
+            return [1.0] * len(weights)
+        return [weight * len(weights) / sum(weights) for weight in weights]
+
+    def set_loss_denominator(self, count: float) -> None:
+        """Implement `AttachedJob.set_loss_denominator`."""
+        if self._share is None or self.plan.batch is None or self._replica_size > 1:
+            raise StrategyError(
+                "set_loss_denominator needs an unsharded model, and a batch of job.shard or job.steps.\n"
+                "  in other loops, give attach a batch_weight"
+            )
+        if self.plan.loss_reduction == "sum":
+            raise StrategyError('with loss_reduction="sum", the loss has no denominator; remove set_loss_denominator')
+        if self._num_samples == 0:
+            count = 0
+        self.dispatcher.assigned_weight = self._weight_of_items(count)
+
+    def _weight_of_items(self, count: float) -> float:
+        return count / (sum(self._all_gather(count)) or 1)
+
+    def end_step_if_taken(self) -> None:
+        """End the open step if an optimizer has stepped in it."""
+        if self._share is not None and self.dispatcher.has_stepped:
+            self._end_step()
+
+    def end_iteration(self, ticket: int, *, must_step: bool) -> None:
+        """End the step that was open when `num_ended_steps` was `ticket`, unless that has happened."""
+        if ticket != self.num_ended_steps or self._share is None:
+            return
+        if must_step and not self.dispatcher.has_stepped and not self.is_alone:
+            raise RunError(
+                "the loop asks for the data of the next step, but has not called optimizer.step() for this one.\n"
+                "  to accumulate gradients, give attach num_microbatches; to evaluate, use the unsharded loader",
+                step=self.step,
+            )
+        self._end_step()
+
+    def _end_step(self) -> None:
+        self.dispatcher.end_iteration()
+        if self._microbatch_size > 1:
+            self._is_loss_checked = True
+        if self._follows_speed:
+            self._meter.add(self._num_samples, self.dispatcher.compute_seconds)
+        self._share = None
+        self.num_ended_steps += 1
+        self.step = self._completed_steps + 1
+        if self.on_step_end is not None:
+            self.on_step_end()
+            self.on_step_end = None
+
+    def observe(self, loss: Tensor) -> None:
+        """Implement `AttachedJob.observe`."""
+        self.dispatcher.step_hooks.observe(loss)
+
+    def enter_running_epoch(self) -> None:
+        """Called before the loop runs its code for the start of an epoch of which some steps are already done."""
+        return
+
+    def hold_schedules(self) -> None:
+        """Called when the loop leaves an epoch because the job is no longer in it. A fixed cluster never does."""
+        return
+
+    def finish(self) -> None:
+        """Run the strategy's last exchanges."""
+        self.end_step_if_taken()
+        self.dispatcher.finish()
+        has_local_steps = self.dispatcher.has_changed_exchange or not self.dispatcher.step_hooks.sums_gradients
+        if self.ctx.num_workers > 1 and self._replica_size == 1 and has_local_steps:
+            for tensor in self.extra_tensors().values():
+                if tensor.is_floating_point():
+                    total = tensor.to(self.ctx.device, torch.promote_types(tensor.dtype, torch.float32), copy=True)
+                    dist.all_reduce(total, group=self._own_group())
+                    tensor.copy_(total / self.ctx.num_workers)
+
+    def extra_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors of the modules in `extra_state`, which are averaged at the end.
+
+        With local updates, each worker has a moving average of its own replica. Their mean is that of the mean model.
+        """
+        tensors = {}
+        for index, item in enumerate(self.extra_state):
+            if isinstance(item, nn.Module):
+                for name, value in item.state_dict().items():
+                    if isinstance(value, Tensor):
+                        tensors[f"extra state {index}: {name}"] = local_tensor(value)
+        return tensors
+
+    def close(self) -> None:
+        """Stop giving out steps. Called once, even after an error."""
+        self.step = self.step
+        self._share = None
+        self.has_ended = True
+
+    # --- shares ---
+
+    @property
+    def _follows_speed(self) -> bool:
+        is_auto = isinstance(self.dispatcher.step_hooks, ChoosesStrategy)
+        return is_auto and self.plan.batch is not None and self.plan.local_samples is None and not self.is_alone
+
+    def _whole_batch(self) -> BatchShare:
+        batch = self.plan.batch or 1
+        return BatchShare(
+            start=0,
+            stop=batch,
+            batch=batch,
+            worker=self.ctx.rank,
+            num_workers=self.ctx.num_workers,
+            min_samples=self._min_samples,
+            needs_equal_parts=self._replica_size > 1,
+            total_local_samples=self.total_local_samples,
+        )
+
+    def _prepare_shares(self) -> None:
+        if self.plan.local_samples is not None:
+            self._divide_among_nodes(self.plan.local_samples)
+        elif any(self._all_gather(self.plan.max_share or 0)):
+            self._divide_among_workers()
+
+    def _next_share(self) -> BatchShare | None:
+        if self._follows_speed and self.num_ended_steps % _REBALANCE_INTERVAL == _FIRST_REBALANCE:
+            self._divide_among_workers()
+        return self._fixed_share or self._whole_batch()
+
+    def _divide_among_workers(self) -> None:
+        whole = self._whole_batch()
+        speeds = self._all_gather(self._meter.speed or 0)
+        limits = [int(limit) for limit in self._all_gather(self.plan.max_share or whole.batch)]
+        if self._replica_size > 1:
+            limits = [min(limits)] * len(limits)
+        if sum(limits) < whole.batch:
+            raise StrategyError(
+                f"a step has {whole.batch} samples, but max_share lets the workers take only {sum(limits)}.\n"
+                "  add workers, or accumulate smaller batches with num_microbatches"
+            )
+        if self._replica_size > 1:
+            return
+        capacities = [Capacity(speed=speed or None, maximum=limit) for speed, limit in zip(speeds, limits, strict=True)]
+        self._worker_shares = divide(whole.batch, capacities, unit=self.plan.unit, previous=self._worker_shares)
+        own = share_ranges(self._worker_shares)[self.ctx.rank]
+        self._fixed_share = replace(whole, start=own.start, stop=own.stop, worker=0, num_workers=1)
+
+    def _divide_among_nodes(self, local_samples: int) -> None:
+        nodes = self.ctx.nodes[: self.ctx.num_workers]
+        sizes = [int(size) for size in self._all_gather(local_samples)]
+        size_of_node = dict(zip(nodes, sizes, strict=True))
+        if sizes != [size_of_node[node] for node in nodes]:
+            raise StrategyError(
+                f"the workers of a node divide its local dataset, but theirs have the sizes {sizes}.\n"
+                "  give the workers of each node the same dataset"
+            )
+        self.total_local_samples = sum(size_of_node.values())
+        whole = self._whole_batch()
+        capacities = [Capacity(local_samples=size) for size in size_of_node.values()]
+        shares = dict(zip(size_of_node, divide(whole.batch, capacities, unit=self.plan.unit), strict=True))
+        own_node = nodes[self.ctx.rank]
+        num_workers = nodes.count(own_node)
+        size = min(shares[own_node], (self.plan.max_share or whole.batch) * num_workers)
+        worker = nodes[: self.ctx.rank].count(own_node)
+        self._fixed_share = replace(whole, stop=size, worker=worker, num_workers=num_workers)
+
+    # --- small collectives ---
+
+    def _own_group(self) -> dist.ProcessGroup | None:
+        # A separate group, so that nothing queues behind the strategy's collectives in flight.
+        if self._group is None:
+            self._group = self.ctx.group(range(self.ctx.num_workers))
+        return self._group
+
+    def _all_gather(self, value: float) -> list[float]:
+        if self.ctx.num_workers == 1:
+            return [value]
+        # As bytes, because some devices have no float64.
+        sent = torch.tensor([value], dtype=torch.float64, device="cpu").view(torch.uint8).to(self.ctx.device)
+        gathered = [torch.empty_like(sent) for _ in range(self.ctx.num_workers)]
+        dist.all_gather(gathered, sent, group=self._own_group())
+        values: list[float] = torch.cat(gathered).cpu().view(torch.float64).tolist()
+        return values
+
+    def mean(self, value: float) -> float:
+        """Implement `AttachedJob.mean`."""
+        return sum(self._all_gather(value)) / self.ctx.num_workers
+
+    def check_same_data(self, checksum: int) -> None:
+        """Raise `RunError` if the workers begin an epoch with different global batches."""
+        if self.position.index == 0 and len(set(self._all_gather(checksum))) > 1:
+            raise RunError(
+                "the workers' loaders give different batches, so they cannot divide them.\n"
+                "  seed the dataset and its sampler equally on all; if each node has its own data, pass local=True",
+                step=self.step,
+            )
+
+    # --- state ---
+
+    def shared_state_dict(self) -> dict[str, Any]:
+        """Return the state that is equal on all workers."""
+        return {
+            "step": self.step,
+            "epoch": self.position.epoch,
+            "index": self.position.index,
+            "order": list(self.position.order),
+            "objects": [item.state_dict() for item in self.schedulers + self.extra_state],
+        }
+
+    def load_shared_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `shared_state_dict`."""
+        objects = self.schedulers + self.extra_state
+        if len(objects) != len(state["objects"]):
+            raise StrategyError(
+                f"the state has {len(state['objects'])} schedulers and other objects, and this job {len(objects)}.\n"
+                "  attach the same ones as when it was saved"
+            )
+        self.step = state["step"]
+        self.position.epoch = state["epoch"]
+        self.position.index = state["index"]
+        self.position.order = list(state["order"])
+        self.position.is_restored = True
+        for item, item_state in zip(objects, state["objects"], strict=True):
+            item.load_state_dict(on_devices_of(item.state_dict(), item_state))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint."""
+        return {**self.shared_state_dict(), "local_samples_read": self.position.local_samples_read}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state_dict`."""
+        self.load_shared_state_dict(state)
+        self.position.local_samples_read = state["local_samples_read"]

@@ -1,0 +1,143 @@
+"""Turns a share of the global batch into the micro-batches of one worker. This module does not import PyTorch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from geartrain.core.shares import shard_range
+
+LossReduction = Literal["mean", "sum"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkPlan:
+    """How a user's loop takes its part of the job.
+
+    Attributes:
+        batch: The samples of one step of the job, or None if each worker loads its own batches.
+        loader_batch: The batch size of the loader, of which a step may accumulate several.
+        unit: Shares are multiples of this.
+        max_share: The most samples that one worker can take in a step.
+        local_samples: The size of this node's own dataset, if each node has one.
+        dataset: What must be equal on all nodes, if it is known.
+        loss_reduction: How the loop's loss combines the samples of a batch. None assumes a mean, and checks that.
+    """
+
+    batch: int | None = None
+    loader_batch: int | None = None
+    unit: int = 1
+    max_share: int | None = None
+    local_samples: int | None = None
+    steps_per_epoch: int | None = None
+    dataset: Any = None
+    loss_reduction: LossReduction | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Microbatch:
+    """The samples of one backward pass.
+
+    Attributes:
+        weight: The factor of their mean loss in the job's loss. A worker without samples must still run the loop's
+            body, so it repeats another's with a weight of 0.
+        num_counted: The number of samples without such repetitions.
+    """
+
+    samples: Sequence[Any]
+    weight: float
+    num_counted: int = field(default=0, repr=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchShare:
+    """The range `start:stop` of a global batch of size `batch`, which `num_workers` workers divide evenly.
+
+    Attributes:
+        worker: This worker's index among them.
+        min_samples: A smaller micro-batch is repeated, which leaves its mean loss unchanged.
+        needs_equal_parts: FSDP gives its ranks equal weights, so samples are repeated until all have as many.
+        total_local_samples: The sum of the sizes of the nodes' own datasets.
+    """
+
+    start: int
+    stop: int
+    batch: int
+    worker: int = 0
+    num_workers: int = 1
+    min_samples: int = 1
+    needs_equal_parts: bool = False
+    total_local_samples: int = 0
+
+    def scaled_to(self, size: int) -> range:
+        """Return the same fraction of `range(size)`. The results of adjacent shares are adjacent."""
+        return range(self.start * size // self.batch, self.stop * size // self.batch)
+
+    def own_part(self, samples: Sequence[Any], sample_weight: float, filler: Any) -> Microbatch:
+        """Return this worker's part of `samples`, or `filler` if that is empty."""
+        indices = shard_range(len(samples), self.num_workers, self.worker)
+        if self.needs_equal_parts and samples:
+            size = math.ceil(len(samples) / self.num_workers)
+            own = [samples[(self.worker * size + offset) % len(samples)] for offset in range(size)]
+            weight = sample_weight * len(samples) / self.num_workers
+        else:
+            own = [samples[index] for index in indices]
+            weight = sample_weight * len(own)
+        if not own:
+            own = [filler]
+        repeats = math.ceil(self.min_samples / len(own))
+        return Microbatch(samples=own * repeats, weight=weight, num_counted=len(indices))
+
+
+def split_each_batch(batches: Sequence[Sequence[Any]], share: BatchShare) -> list[Microbatch]:
+    """Take a part of each of a step's batches, for a loop that runs a fixed number of backward passes.
+
+    Example:
+        >>> split_each_batch([[1, 2, 3, 4], [5, 6, 7, 8]], BatchShare(start=0, stop=2, batch=8))
+        [Microbatch(samples=[1], weight=0.125), Microbatch(samples=[5], weight=0.125)]
+    """
+    microbatches = []
+    for batch in batches:
+        rows = share.scaled_to(len(batch))
+        sample_weight = 1 / (len(batch) * len(batches))
+        microbatches.append(share.own_part(batch[rows.start : rows.stop], sample_weight, batch[0]))
+    return microbatches
+
+
+def split_with_limit(batches: Sequence[Sequence[Any]], share: BatchShare, limit: int) -> list[Microbatch]:
+    """Take consecutive samples, in micro-batches of at most `limit`. The share's workers get equally many of those.
+
+    Example:
+        >>> split_with_limit([[1, 2, 3, 4], [5, 6, 7, 8]], BatchShare(start=1, stop=4, batch=8), limit=2)
+        [Microbatch(samples=[2, 3], weight=0.25), Microbatch(samples=[4], weight=0.125)]
+    """
+    rows = share.scaled_to(sum(len(batch) for batch in batches))
+    filler = batches[0][0]
+    # The loss is a mean of the batches' means, so only the samples of equally large batches can be mixed.
+    samples_by_batch_size: dict[int, list[Any]] = {}
+    offset = 0
+    for batch in batches:
+        own = batch[max(rows.start - offset, 0) : max(rows.stop - offset, 0)]
+        samples_by_batch_size.setdefault(len(batch), []).extend(own)
+        offset += len(batch)
+
+    microbatches = []
+    for batch_size, samples in samples_by_batch_size.items():
+        count = math.ceil(len(samples) / (limit * share.num_workers))
+        for index in range(count):
+            part = shard_range(len(samples), count, index)
+            sample_weight = 1 / (batch_size * len(batches))
+            microbatches.append(share.own_part(samples[part.start : part.stop], sample_weight, filler))
+    return microbatches or [share.own_part([], 0.0, filler)]
+
+
+def split_between_batches(batches: Sequence[Sequence[Any]], share: BatchShare) -> list[Microbatch]:
+    """Take whole batches, for a loss that couples their samples. The share's workers get equally many."""
+    indices = share.scaled_to(len(batches))
+    own = [batches[index] for index in indices[share.worker :: share.num_workers]]
+    microbatches = [Microbatch(samples=batch, weight=1 / len(batches), num_counted=len(batch)) for batch in own]
+    while len(microbatches) < max(1, math.ceil(len(indices) / share.num_workers)):
+        microbatches.append(Microbatch(samples=batches[0], weight=0.0))
+    return microbatches

@@ -1,0 +1,308 @@
+"""`Choice`, what `auto` has chosen for a job, with its reasons."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from geartrain.auto import rule
+from geartrain.auto.candidates import AutoCandidate
+from geartrain.auto.job import AutoJob, has_local_data
+from geartrain.auto.links import LinkProbe
+from geartrain.auto.search import AutoSearch
+from geartrain.auto.single_machine import SingleMachine
+from geartrain.common.errors import StrategyError
+from geartrain.common.units import format_memory, format_time
+from geartrain.core.results.forecast import Forecast
+from geartrain.core.strategy import Strategy
+from geartrain.core.strategy_parser import replace_options
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.costs.terms import local_batch_sizes
+from geartrain.simulator.prediction.prediction import format_likely_memory_use
+from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.registry import parse
+
+_MAX_LISTED_VALUES = 8
+_EXACT = "exact training, so no loss of quality"
+_ON_ONE_MACHINE = "this run uses a single machine"
+
+_CHOICE_TOKEN = re.compile(
+    r"(replicate=)?(single|ddp|local_sgd|fsdp|hsdp|parallel)"
+    r"|codec=(bf16|int8|int4|int2|low_rank)"
+    r"|(period|rank|bucket_size|dp_shard|num_microbatches|activation_checkpoint)=[\w.]+"
+    r"|(fragments|split_tensors|offload_state|delay)=\w+"
+    r"|(pp|pipeline_rounds|split_points|reshard_after_forward)=[\w.+-]+"
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Choice:
+    """A chosen strategy, and the reasons for it.
+
+    Attributes:
+        headline: Completes "Chose STRATEGY: ".
+        reasons: Further lines, by label.
+        speeds: The speed of each node, to which its share of the batch is proportional; None for equal shares.
+        active_ranks: The workers that train, or None for all.
+        standby_steps: If this node of an elastic job is not among them, the steps until it is tried again.
+        spec, forecast: The run that was predicted, and the result. None if nothing was predicted.
+        single_machine: None if no machine could take over during the run.
+        own_probe: What this node of an elastic job has measured of its link, if anything.
+    """
+
+    strategy: Strategy
+    headline: str
+    reasons: dict[str, str]
+    speeds: tuple[float, ...] | None = None
+    active_ranks: tuple[int, ...] | None = None
+    standby_steps: int = 0
+    spec: RunSpec | None = None
+    forecast: Forecast | None = None
+    single_machine: SingleMachine | None = None
+    own_probe: LinkProbe | None = None
+
+    @property
+    def step_time(self) -> float | None:
+        """The predicted seconds per step."""
+        return None if self.forecast is None else self.forecast.step_time
+
+    def lines(self) -> dict[str, str]:
+        """Return all that is shown, by label."""
+        return {"Chose": f"{self.strategy}: {self.headline}", **self.reasons}
+
+    def with_reason(self, label: str, text: str) -> Choice:
+        """Return a copy with one more line, which comes first."""
+        return replace(self, reasons={label: text, **self.reasons})
+
+
+def parse_choice(text: object) -> Strategy:
+    """Parse an earlier choice. It comes from a checkpoint or another node, and so must not name any code to run.
+
+    Raises:
+        StrategyError: If `auto` never chooses such a strategy.
+    """
+    if not isinstance(text, str) or not all(_CHOICE_TOKEN.fullmatch(token) for token in re.split("[:,]", text)):
+        raise StrategyError(f"auto cannot continue a training with {text!r}; give that strategy itself")
+    return parse(text)
+
+
+def choose(job: AutoJob) -> Choice:
+    """Return the workers, shares and strategy for `job`.
+
+    Raises:
+        InsufficientMemoryError: If the model fits in no layout.
+    """
+    search = AutoSearch(job)
+    best = search.best()
+    forecast = _forecast(job, best, search.single_machine)
+    spec = best.prediction.spec
+    placement = spec.placement()
+
+    headline = f"about {format_time(forecast.step_time)} a step"
+    reasons = {"Baseline": _describe_baseline(job, best, search.single_machine, forecast)}
+    reasons["Quality"] = _describe_quality(best, search.best_exact(), forecast)
+    if best.ranks != job.all_ranks:
+        reasons["Nodes"] = _describe_nodes(job, best)
+    speeds = None
+    if placement.speeds is not None and len(best.ranks) > 1:
+        speeds = _speeds_of_all_nodes(job, placement)
+        sizes = local_batch_sizes(placement, job.batch, best.strategy.data_shard)
+        reasons["Batch"] = f"{list_values([str(size) for size in sizes])} samples"
+        if best.layout.num_microbatches > 1 and job.fixed_layout is None:
+            reasons["Batch"] += f", in micro-batches of at most {math.ceil(max(sizes) / best.layout.num_microbatches)}"
+    if best.prediction.verdict == "tight":
+        reasons["Layout"] = f"it needs {format_likely_memory_use(best.prediction)}, and may run out of memory"
+    elif search.plain.verdict != "fits":
+        memory = search.plain.peak_memory
+        needed = format_memory(memory.required_high)
+        reasons["Layout"] = (
+            f"without micro-batches or activation checkpointing, ddp on all workers would need up to {needed} "
+            f"of a device's {format_memory(memory.limit or 0)}"
+        )
+    elif spec != search.plain.spec and job.placement.num_workers > 1:
+        headline += f", against {format_time(search.plain.step_time)} for ddp on all workers"
+    return Choice(
+        strategy=_strategy_to_run(job, best, search),
+        headline=headline,
+        reasons=reasons,
+        speeds=speeds,
+        active_ranks=None if best.ranks == job.all_ranks else best.ranks,
+        spec=spec,
+        forecast=forecast,
+        single_machine=_machine_to_take_over(job, best, search),
+    )
+
+
+def choose_by_memory(job: AutoJob, reason: str) -> Choice:
+    """Return an exact strategy for all workers that fits in memory, for a job whose speeds were not measured."""
+    search = AutoSearch(job)
+    strategy = _strategy_to_run(job, search.simplest(), search)
+    baseline = "not compared with a single machine"
+    if job.placement.num_nodes == 1:
+        baseline = _ON_ONE_MACHINE
+    return Choice(strategy=strategy, headline=reason, reasons={"Baseline": baseline, "Quality": _EXACT})
+
+
+def describe_forecast(forecast: Forecast) -> dict[str, str]:
+    """Return the lines "Baseline" and "Quality" of a job that is already running."""
+    baseline = f"{format_time(forecast.step_time)} a step on {forecast.workers} worker(s); {_compare_speed(forecast)}"
+    return {"Baseline": baseline, "Quality": _describe_loss(forecast.step_factor, forecast.steps)}
+
+
+def describe_untimed(exchange: Strategy, *, steps: int | None, replicas: int) -> dict[str, str]:
+    """Like `describe_forecast`, for an exchange whose step time is not known."""
+    quality = "inexact training, with a codec for which auto has no estimate"
+    if rule.has_step_factor(exchange):
+        quality = _describe_loss(rule.step_factor(exchange, replicas=replicas), steps)
+    return {"Baseline": "this exchange has not been timed against a single machine", "Quality": quality}
+
+
+def list_values(texts: Sequence[str]) -> str:
+    """Join numbers or quantities as in "10, 6 and 6". Of many, give the first and the last."""
+    if len(texts) > _MAX_LISTED_VALUES:
+        return f"{texts[0]}, ..., {texts[-1]}"
+    if len(texts) == 1:
+        return texts[0]
+    return f"{', '.join(texts[:-1])} and {texts[-1]}"
+
+
+def single_as_ddp(strategy: Strategy) -> Strategy:
+    """Return `ddp` in place of `single`, which accepts no further workers. Other strategies stay as they are."""
+    if not isinstance(strategy, Single):
+        return strategy
+    return DDP(num_microbatches=strategy.num_microbatches, activation_checkpoint=strategy.activation_checkpoint)
+
+
+def _strategy_to_run(job: AutoJob, candidate: AutoCandidate, search: AutoSearch) -> Strategy:
+    """Return the candidate's strategy in the form that also suits other numbers of workers."""
+    strategy = candidate.prediction.spec.with_explicit_stages().strategy
+    if job.is_elastic or job.fixed_layout is not None or job.placement.num_workers == 1:
+        strategy = single_as_ddp(strategy)
+    if job.fixed_layout is not None:
+        return replace_options(strategy, num_microbatches=job.fixed_layout.num_microbatches)
+    if not job.is_elastic or search.fits_whole_batch_on_each_node() or not job.can_use_microbatches:
+        return strategy
+    # An elastic node divides the whole batch by this count, and keeps that micro-batch size whatever its share is.
+    node_sizes = Counter(job.placement.nodes).values()
+    largest_share = max(local_batch_sizes(candidate.prediction.spec.placement(), job.batch))
+    size = math.ceil(largest_share / candidate.layout.num_microbatches)
+    count = math.ceil(job.batch / min(node_sizes) / size)
+    return replace_options(strategy, num_microbatches=min(count, job.batch // max(node_sizes)))
+
+
+def _machine_to_take_over(job: AutoJob, best: AutoCandidate, search: AutoSearch) -> SingleMachine | None:
+    if job.task is None or job.is_elastic or job.reason_to_keep_all_nodes or best.strategy.splits_model:
+        return None
+    alone = search.replica_machine(best.ranks)
+    if alone is None or not set(alone.ranks) < set(best.ranks):
+        return None
+    workers = tuple(best.ranks.index(rank) for rank in alone.ranks)
+    share = local_batch_sizes(best.prediction.spec.placement(), job.batch)[workers[0]]
+    return SingleMachine(
+        name=_node_name(job, job.placement.node(alone.ranks[0])),
+        workers=workers,
+        strategy=str(single_as_ddp(alone.strategy)),
+        step_seconds=alone.estimate.step_time,
+        sample_seconds=best.prediction.compute / share,
+        fallback_seconds=search.fallback_step_time(best) if best.exchange.effect == "local" else None,
+    )
+
+
+def _speeds_of_all_nodes(job: AutoJob, chosen: Placement) -> tuple[float, ...]:
+    """Return the speeds of `chosen`, with a placeholder for each node that is left out."""
+    assert chosen.speeds is not None
+    speeds = [1.0] * job.placement.num_nodes
+    for node in chosen.nodes:
+        speeds[node] = chosen.speeds[node]
+    return tuple(speeds)
+
+
+def _forecast(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None) -> Forecast:
+    forecast = Forecast(
+        workers=len(best.ranks),
+        step_time=best.prediction.step_time,
+        steps=job.steps,
+        loss_increase=rule.loss_increase(best.exchange, steps=job.steps, replicas=best.layout.dp_replicate),
+        step_factor=best.step_factor,
+    )
+    if job.task is not None and has_local_data(job.task) and job.placement.num_nodes > 1:
+        return replace(forecast, has_local_data=True)
+    if single is None:
+        return forecast
+    return replace(
+        forecast,
+        single_machine=_node_name(job, job.placement.node(single.ranks[0])),
+        single_machine_step_time=single.prediction.step_time,
+        speedup=single.prediction.step_time / (forecast.step_time * forecast.step_factor),
+    )
+
+
+def _describe_baseline(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None, forecast: Forecast) -> str:
+    if single is not None and best.ranks == single.ranks and best.is_exact:
+        if job.placement.num_nodes == 1:
+            return _ON_ONE_MACHINE
+        return f"this is the best single machine, {forecast.single_machine}; more nodes would gain little or nothing"
+    text = _compare_speed(forecast)
+    if forecast.speedup is not None and forecast.speedup < 1 and job.reason_to_keep_all_nodes:
+        text += f", but {job.reason_to_keep_all_nodes}"
+    return text
+
+
+def _compare_speed(forecast: Forecast) -> str:
+    if forecast.has_local_data:
+        return "each node has its own data, so no single machine could train this job"
+    seconds = forecast.single_machine_step_time
+    if seconds is None or forecast.speedup is None:
+        return "the model fits on no single machine"
+    machine = f"the best single machine ({forecast.single_machine}, {format_time(seconds)} a step)"
+    optimistic_factor, pessimistic_factor = rule.step_factor_range(forecast.step_factor)
+    lowest = seconds / (pessimistic_factor * forecast.step_time)
+    highest = seconds / (optimistic_factor * forecast.step_time)
+    if round(forecast.speedup, 1) >= 1:
+        return f"{_format_range(lowest, highest, '.1f')} times as fast as {machine}, to the same quality"
+    return f"{machine} would be {_format_range(1 / highest, 1 / lowest, '.1f')} times as fast"
+
+
+def _format_range(low: float, high: float, spec: str) -> str:
+    if format(low, spec) == format(high, spec):
+        return format(low, spec)
+    return f"{low:{spec}} to {high:{spec}}"
+
+
+def _describe_quality(best: AutoCandidate, exact: AutoCandidate, forecast: Forecast) -> str:
+    if best.is_exact:
+        return _EXACT
+    text = _describe_loss(forecast.step_factor, forecast.steps)
+    return f"{text}. `auto:exact=true` takes {format_time(exact.prediction.step_time)} a step"
+
+
+def _describe_loss(step_factor: float, steps: int | None) -> str:
+    if step_factor == 1:
+        return "no loss of quality is expected from this exchange"
+    length = f"after {steps or rule.ASSUMED_STEPS:,} steps"
+    if steps is None:
+        length += " (assumed)"
+    lowest, highest = rule.loss_increase_range(rule.loss_increase_at(step_factor, steps=steps))
+    return f"the loss is expected to be {_format_range(lowest, highest, '.1%')} above exact training's {length}"
+
+
+def _describe_nodes(job: AutoJob, best: AutoCandidate) -> str:
+    placement = job.placement
+    used = {placement.node(rank) for rank in best.ranks}
+    unused = [_node_name(job, node) for node in range(placement.num_nodes) if node not in used]
+    text = f"uses {len(best.ranks)} of {placement.num_workers} workers"
+    if unused:
+        text += f", without {list_values(unused)}"
+    return text
+
+
+def _node_name(job: AutoJob, node: int) -> str:
+    if job.node_names:
+        return job.node_names[node]
+    group, _ = job.placement.cluster.node(node)
+    return group.name if group.count == 1 else job.placement.cluster.node_name(node)

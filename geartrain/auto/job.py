@@ -1,0 +1,226 @@
+"""`AutoJob`, the input of `auto`, and what its task allows."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+
+from torch import nn
+from torch.optim import Optimizer
+
+from geartrain.auto.drift_deadline import DriftDeadline
+from geartrain.common.compute_accounting import untimed
+from geartrain.core.framework import FrameworkSpec
+from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradients
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.batch import Batches
+from geartrain.core.task.definition import Task, data_sources, has_clients
+from geartrain.core.task.dry_run import has_batch_norm, is_builtin
+from geartrain.core.task.meta_model import build_meta_model
+from geartrain.core.task.sharded_batches import ShardedBatches
+from geartrain.core.task.splitting import can_accumulate, has_coupled_loss, may_communicate
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import ComputeModel
+from geartrain.simulator.workload.spec import Workload
+from geartrain.strategies.local.drift import min_window_steps
+
+logger = logging.getLogger(__name__)
+
+_MAX_PARAMETERS_TO_BUILD = 200_000_000  # every process builds the model, to inspect its loss or its optimizer
+
+
+def has_stream_per_process(task: Task) -> bool:
+    """Return whether the launch has found that the training stream differs between its processes."""
+    source = data_sources(task).get("train_data")
+    return source is not None and source.is_shard
+
+
+def has_local_data(task: Task) -> bool:
+    """Return whether some samples of `task` can be read by only one worker.
+
+    A stream that shards itself by rank is not local: any worker can open any shard.
+    """
+    return has_clients(task) or task.local_data or has_stream_per_process(task)
+
+
+def reads_own_data(task: Task, num_workers: int, batch: int, *, is_elastic: bool = False) -> bool:
+    """Return whether each worker has a fixed part of the data, which may be non-IID."""
+    if has_local_data(task):
+        return True
+    source = data_sources(task).get("train_data")
+    if source is None or not source.is_stream or is_elastic:  # each elastic node reads the whole stream
+        return False
+    batches = task.batches(0, num_workers, batch, 0)
+    return isinstance(batches, ShardedBatches) and batches.is_sharded_stream
+
+
+def supports_local_steps(task: Task, model: nn.Module) -> bool:
+    """Return whether `auto` may choose local steps for `task`, at the start or later. `model` needs no weights."""
+    # The rule's costs in quality hold for workers whose data is alike, which that of clients is not.
+    if has_clients(task) or task.sync_batch_norm:
+        return False
+    may_unfreeze = task.after_step is not None and not all(p.requires_grad for p in model.parameters())
+    return not may_unfreeze and not modules_with_sparse_gradients(model)
+
+
+@dataclass(frozen=True, kw_only=True)
+class AutoJob:
+    """What a strategy is chosen for.
+
+    Attributes:
+        workload, batch, compute_model, framework: See `RunSpec`.
+        placement: All available workers. `auto` chooses their shares unless the cluster sets `batch_split`.
+        task: None in a prediction and in a user's loop.
+        steps: The length of the run, or None if it is not known.
+        exact: Whether the weights must be those of `ddp`.
+        is_elastic: Whether the job is elastic. Each node must then hold a whole replica.
+        fixed_layout: A data-parallel strategy whose sharding, micro-batches and checkpointing must be kept.
+        keeps_all_nodes: Whether every worker must train.
+        allows_local_steps: Whether replicas may take steps without synchronizing.
+        drift_deadline: Given if the job has no `task`, and its nodes read their own data.
+        allows_splitting: Whether the model may be sharded or pipelined.
+        disk_by_rank: The disk of each worker, if they share no folder. No tensor can be sharded across disks.
+        node_names: The names of the nodes, if they are not those in the cluster.
+    """
+
+    workload: Workload
+    placement: Placement
+    batch: int
+    compute_model: ComputeModel
+    framework: FrameworkSpec | None = None
+    task: Task | None = None
+    steps: int | None = None
+    exact: bool = False
+    is_elastic: bool = False
+    fixed_layout: Strategy | None = None
+    keeps_all_nodes: bool = False
+    allows_local_steps: bool = True
+    drift_deadline: DriftDeadline | None = None
+    allows_splitting: bool = True
+    disk_by_rank: tuple[int, ...] = ()
+    node_names: tuple[str, ...] = ()
+
+    @property
+    def all_ranks(self) -> tuple[int, ...]:
+        return tuple(range(self.placement.num_workers))
+
+    @property
+    def needs_replica_per_node(self) -> bool:
+        """Whether the job is elastic, or simulates an elastic job."""
+        return self.is_elastic or self.placement.cluster.server_link is not None
+
+    @property
+    def has_clients(self) -> bool:
+        return self.task is not None and has_clients(self.task)
+
+    @property
+    def can_split_model(self) -> bool:
+        """Whether sharding and pipelines are candidates."""
+        if self.fixed_layout is not None or not self.allows_splitting:
+            return False
+        if self.workload.sparse_gradient_modules or self.workload.recipe.tuning == "qlora":
+            return False
+        return self.task is None or not self.task.quantized
+
+    @cached_property
+    def can_take_local_steps(self) -> bool:
+        return self.allows_local_steps and (self.task is None or supports_local_steps(self.task, self._meta_model))
+
+    @cached_property
+    def can_use_microbatches(self) -> bool:
+        """Whether micro-batches leave the gradient unchanged."""
+        if self._has_batch_norm or self._has_coupled_loss:
+            return False
+        return self.task is None or can_accumulate(self.task)
+
+    @cached_property
+    def reason_to_keep_all_nodes(self) -> str | None:
+        """Why no worker may be left out, or None if some may."""
+        if self.keeps_all_nodes:
+            return "the workers of this run are fixed"
+        if self.placement.cluster.events:
+            return "the cluster's events may affect any node"
+        if self.task is not None and has_local_data(self.task):
+            return "each node has its own data"
+        if self.exact and (self._has_local_batch_statistics or self._has_coupled_loss):
+            return "the result depends on how the batch is split"
+        return None
+
+    def accepts_unequal_shares(self, smallest_share: int) -> bool:
+        """Return whether workers may get different numbers of samples, of which this is the smallest."""
+        if self.task is None:
+            return True
+        if self.has_clients:  # a share would also change a client's weight
+            return False
+        if has_stream_per_process(self.task) and not self.is_elastic:  # a larger share would read its samples twice
+            return False
+        default = Batches.set_local_batch_sizes
+        if getattr(type(self._batches), "set_local_batch_sizes", default) is default:
+            return False
+        if self._has_local_batch_statistics:  # they depend on the shares, and a single sample has none
+            return not self.exact and smallest_share > 1
+        return True
+
+    @cached_property
+    def has_data_per_worker(self) -> bool:
+        """See `reads_own_data`."""
+        if self.task is None:
+            return False
+        return reads_own_data(self.task, self.placement.num_workers, self.batch, is_elastic=self.is_elastic)
+
+    @cached_property
+    def task_drift_deadline(self) -> DriftDeadline | None:
+        """None if there is no task, or if its samples come from one shared order."""
+        if self.task is None or not self.has_data_per_worker:
+            return None
+        return DriftDeadline(min_window=min_window_steps(self._build_optimizer()), remaining_steps=self.steps)
+
+    def _build_optimizer(self) -> Optimizer | None:
+        """Return the task's optimizer, or None with a warning if only a worker can build it."""
+        assert self.task is not None
+        with suppress(Exception):  # some optimizers need real weights; training reports any other error
+            return self.task.build_optimizer(self._meta_model)
+        if self._is_small_model:
+            with suppress(Exception), untimed():
+                return self.task.build_optimizer(self.task.build_model(0))
+        logger.warning(
+            "auto cannot build the optimizer before training, so it assumes a high momentum. That delays the "
+            "detection of non-IID data, and rules out local steps in all but very long runs"
+        )
+        return None
+
+    @property
+    def _is_small_model(self) -> bool:
+        return sum(parameter.numel() for parameter in self._meta_model.parameters()) <= _MAX_PARAMETERS_TO_BUILD
+
+    @cached_property
+    def _batches(self) -> Batches:
+        assert self.task is not None
+        return self.task.batches(0, self.placement.num_workers, self.batch, 0)
+
+    @cached_property
+    def _meta_model(self) -> nn.Module:
+        assert self.task is not None
+        return build_meta_model(self.task)
+
+    @property
+    def _has_batch_norm(self) -> bool:
+        return self.task is not None and has_batch_norm(self._meta_model)
+
+    @property
+    def _has_local_batch_statistics(self) -> bool:
+        return self.task is not None and self._has_batch_norm and not self.task.sync_batch_norm
+
+    @cached_property
+    def _has_coupled_loss(self) -> bool:
+        if self.task is None:
+            return self.workload.recipe.is_contrastive
+        if self.task.coupled_loss is not None:
+            return self.task.coupled_loss
+        if is_builtin(self.task) or not self._is_small_model:
+            return self.workload.recipe.is_contrastive
+        with untimed():
+            model = self.task.build_model(0)
+            return has_coupled_loss(self.task, model) or may_communicate(self.task, model)

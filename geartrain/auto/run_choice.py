@@ -1,0 +1,492 @@
+"""Lets `auto` choose for a run before its ranks start, so that all else sees an ordinary strategy."""
+
+from __future__ import annotations
+
+import math
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
+
+import torch
+
+from geartrain.auto import rule
+from geartrain.auto.adaptive import AdaptiveHooks, exchange_of
+from geartrain.auto.choice import (
+    Choice,
+    choose,
+    choose_by_memory,
+    describe_forecast,
+    describe_untimed,
+    single_as_ddp,
+)
+from geartrain.auto.hardware import (
+    Hardware,
+    device_memory,
+    measure_hardware,
+    untraced_workload,
+    with_step_times,
+)
+from geartrain.auto.job import AutoJob, has_local_data, reads_own_data, supports_local_steps
+from geartrain.auto.links import LinkProbe
+from geartrain.auto.review import MODELS_PER_CHANGE, AdaptationLimits, standby_steps
+from geartrain.auto.strategy import RESUMED, Auto
+from geartrain.checkpoint.files import CheckpointMetadata
+from geartrain.common.errors import InsufficientMemoryError
+from geartrain.core.adaptation import AdapterFactory
+from geartrain.core.context import Context
+from geartrain.core.exchange_timer import GivesHint, StepSplit
+from geartrain.core.membership import Members
+from geartrain.core.results.run_result import RunResult
+from geartrain.core.task.definition import Task, data_sources
+from geartrain.core.task.dry_run import is_builtin
+from geartrain.core.task.large_model import min_replica_bytes
+from geartrain.core.task.meta_model import build_meta_model
+from geartrain.elastic.invite import Invite
+from geartrain.runtime.launch.launch import current_launch
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.cluster.spec import Cluster
+from geartrain.simulator.compute.models import ComputeModel, Roofline, step_times
+from geartrain.simulator.costs.cache import CostCache
+from geartrain.simulator.costs.terms import set_node_speeds
+from geartrain.simulator.runs.backend import ChoiceRequest
+from geartrain.simulator.runs.run import with_cluster
+from geartrain.simulator.workload.spec import Workload
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.step_time import estimate_step_time, measure_step_times
+from geartrain.trainer.run.backend import Resolution
+from geartrain.trainer.run.device import select_device
+from geartrain.trainer.run.extensions import preflight_check
+from geartrain.trainer.run.options import RunOptions
+from geartrain.trainer.run.run import BaseRun, unchecked_copy
+
+_ALONE = "this node is alone so far, and the job will choose again when others join"
+_JOINED = "the job that this node joins already uses it"
+
+_MIN_STEPS_TO_MEASURE = 10
+
+_MIN_SECONDS_TO_MEASURE = 30.0
+"""On one machine, whose links are fast, a shorter run would lose more than a tenth of its time to the measuring."""
+
+_MAX_TRACE_ERROR = 20.0
+"""A step that takes this many times as long as its trace has other work than its operators, not just a slow device."""
+
+_TRIAL_SECONDS = 2.0
+_LATENCIES_PER_TRIAL = 50
+"""What trying a standby node costs besides its transfers, mostly to measure its link; chosen, not measured."""
+
+_DTYPES = {"fp16": torch.float16, "bf16": torch.bfloat16}
+
+_FLOP_PER_PARAMETER = 6
+"""For one sample, in a model that can be neither traced nor timed."""
+
+
+def choose_for_run(request: ChoiceRequest) -> Resolution:
+    """Return the strategy and the batch split that `auto` chooses. Under a launcher, all processes call this."""
+    auto = request.run.strategy
+    assert isinstance(auto, Auto), "this chooser is registered only for auto"
+    choice = _Chooser(auto, request).choose()
+    create_adapter = _adapter_factory(auto, request, choice)
+    if request.elastic is not None:  # the job divides its batch itself
+        return Resolution(
+            strategy=choice.strategy,
+            standby_steps=choice.standby_steps,
+            choice=choice.lines(),
+            forecast=choice.forecast,
+            create_adapter=create_adapter,
+        )
+    return Resolution(
+        strategy=choice.strategy,
+        active_ranks=choice.active_ranks or _saved_ranks(request),
+        speeds=choice.speeds,
+        adapts_shares=_speeds_may_change(request),
+        saves_speeds=choice.speeds is not None,
+        choice=choice.lines(),
+        forecast=choice.forecast,
+        create_adapter=create_adapter,
+    )
+
+
+def _saved_ranks(request: ChoiceRequest) -> tuple[int, ...] | None:
+    """Return the subset of the workers on which the resumed run has trained, if it still has them."""
+    ranks = None if request.checkpoint is None else request.checkpoint.active_ranks
+    if ranks and max(ranks) < request.run.workers:
+        return ranks
+    return None
+
+
+def _adapter_factory(auto: Auto, request: ChoiceRequest, choice: Choice) -> AdapterFactory | None:
+    """Return what changes the exchange during the run, or None if nothing could be a reason to."""
+    strategy = choice.strategy
+    follows_hardware = request.elastic is not None or (not auto.exact and _hardware_may_change(request))
+    if exchange_of(strategy) is None or request.run.task is None:
+        return None
+    # A resumed run always gets one, since it carries the earlier changes.
+    if not follows_hardware and strategy.effect != "local" and request.checkpoint is None:
+        return None
+    task = request.task
+    is_elastic = request.elastic is not None
+    limits = AdaptationLimits(
+        exact=auto.exact,
+        steps=request.options.steps,
+        allows_local_steps=supports_local_steps(task, build_meta_model(task)),
+        has_own_data=reads_own_data(task, request.run.workers, request.run.batch, is_elastic=is_elastic),
+        has_local_data=has_local_data(task),
+        allows_gradients=not (strategy.splits_model and task.autocast == torch.float16),
+        follows_hardware=follows_hardware,
+    )
+    # The nodes of an elastic job must start from the same state, but may have predicted different times.
+    expected_seconds = choice.step_time if request.elastic is None and request.checkpoint is None else None
+    return partial(
+        AdaptiveHooks,
+        chooser=str(auto),
+        first=strategy,
+        limits=limits,
+        expected_seconds=expected_seconds,
+        single_machine=choice.single_machine,
+        forecast=choice.forecast,
+        first_probe=choice.own_probe,
+    )
+
+
+def _hardware_may_change(request: ChoiceRequest) -> bool:
+    """Return whether the nodes or links of a run without a server may differ from those of the choice."""
+    run = request.run
+    source = data_sources(request.task).get("train_data")
+    if source is not None and (source.num_clients or 0) > run.workers:  # waiting clients keep state of one exchange
+        return False
+    if run.engine == "real":
+        return not _is_on_one_machine(run)
+    saved = request.checkpoint
+    is_resized = saved is not None and len(_saved_ranks(request) or range(run.workers)) != saved.num_workers
+    return is_resized or bool(run.cluster.events)
+
+
+def _speeds_may_change(request: ChoiceRequest) -> bool:
+    """Return whether shares should follow measured speeds. In a simulation, only the cluster's events change them."""
+    cluster = request.run.cluster
+    if "batch_split" in cluster.model_fields_set and cluster.batch_split == "equal":
+        return False
+    return request.run.engine != "simulated" or bool(cluster.events)
+
+
+@dataclass(frozen=True)
+class _Chooser:
+    """Chooses for one run."""
+
+    auto: Auto
+    request: ChoiceRequest
+
+    def choose(self) -> Choice:
+        """Return the choice: that of the checkpoint, that of the job, or a new one."""
+        start = self.request.checkpoint
+        if start is None:
+            return self._choose_anew()
+        kept = self._saved_choice(start)
+        has_peers = self.request.run.workers > 1 and _saved_ranks(self.request) is None
+        if has_peers or self.request.elastic is not None:
+            kept = replace(kept, strategy=single_as_ddp(kept.strategy))
+        if start.worker_speeds is None:
+            return kept
+        ranks = _saved_ranks(self.request)
+        if ranks is not None and max(self._nodes()[rank] for rank in ranks) < len(start.worker_speeds):
+            return replace(kept, speeds=tuple(start.worker_speeds))
+        has_same_workers = (start.workers_on_all_disks or start.num_workers) == self.request.run.workers
+        if has_same_workers and len(start.worker_speeds) == max(self._nodes()) + 1:
+            return replace(kept, speeds=tuple(start.worker_speeds))
+        return replace(kept, speeds=self._choose_anew().speeds)
+
+    def _saved_choice(self, start: CheckpointMetadata) -> Choice:
+        """Return the checkpoint's strategy and figures, with the cost in quality at this run's length."""
+        strategy = self.auto.keep(start.run.get("strategy"))
+        steps = self.request.options.steps
+        if start.forecast is None:
+            replicas = self.request.run.workers
+            if self.request.elastic is not None:  # the other nodes are not known yet
+                replicas *= 2
+            reasons = describe_untimed(exchange_of(strategy) or strategy, steps=steps, replicas=replicas)
+            return Choice(strategy=strategy, headline=RESUMED, reasons=reasons)
+        loss_increase = rule.loss_increase_at(start.forecast.step_factor, steps=steps)
+        forecast = replace(start.forecast, steps=steps, loss_increase=loss_increase)
+        return Choice(strategy=strategy, headline=RESUMED, reasons=describe_forecast(forecast), forecast=forecast)
+
+    def _choose_anew(self) -> Choice:
+        run = self.request.run
+        if run.engine == "simulated" and self.request.workload is not None:
+            job = self._job(self.request.workload, self.request.placement, self.request.compute_model, run.batch)
+            return self._choose_checked(job)
+
+        launch = current_launch(run.engine)
+        elastic = self.request.elastic
+        if elastic is not None:  # a node that joins a running job need not load and time another copy of the model
+            from geartrain.elastic.lookup import look_up_job  # other runs need no NATS client
+
+            running = launch.on_rank_zero(lambda: look_up_job(Invite.load(elastic.invite)))
+            if running is not None:
+                return self._choice_of_job(running.strategy)
+
+        nominal = min(launch.all_gather(self._nominal_hardware()), key=lambda hardware: hardware.memory)
+        job = self._job_on(nominal)
+        plain = CostCache(job.workload).evaluate(DDP(), job.placement, job.batch, job.compute_model)
+        reason = self._reason_not_to_measure(plain.seconds)
+        if reason is not None:
+            return choose_by_memory(job, reason)
+
+        program = _HardwareMeasurement(
+            task=self.request.task,
+            samples=self._samples_to_time(),
+            times_step=plain.fits_with_margin and self._weights_fit(nominal),
+            flop_per_sample=job.workload.model_flop if self.request.workload is not None else None,
+            dtype=_DTYPES.get(job.workload.dtype, torch.float32),
+            nominal=None if run.engine == "real" else nominal,
+            elastic=self.request.elastic,
+        )
+        record = self.request.engine.run(program, run.cluster, workers=run.workers, seed=self.request.options.seed)
+        if record.interrupted:
+            raise KeyboardInterrupt(record.interrupted)
+        found: Hardware | str = launch.on_rank_zero(lambda: record.results[0])
+        if isinstance(found, str):
+            return self._choice_of_job(found)
+        if self.request.elastic is not None and not found.links:
+            return choose_by_memory(self._job_on(found), _ALONE)
+        job = self._job_on(found)
+        choice = self._choose_checked(job)
+        if self.request.elastic is not None:
+            own_probe = LinkProbe(link=found.links[found.nodes[found.own_rank]], seconds=found.probe_seconds)
+            choice = replace(self._with_standby_nodes(job, choice, found), own_probe=own_probe)
+        return choice.with_reason("Measured", found.describe())
+
+    def _samples_to_time(self) -> int:
+        """Return the size of the batch on which each worker times its step."""
+        if self.request.options.micro_batch:
+            return self.request.options.micro_batch
+        run = self.request.run
+        samples = math.ceil(run.batch / run.workers)
+        # An elastic node uses its step time only if another node shares the batch. Batch norm needs two samples.
+        if self.request.elastic is not None and samples > 2:
+            return math.ceil(samples / 2)
+        return samples
+
+    def _with_standby_nodes(self, job: AutoJob, on_all_nodes: Choice, hardware: Hardware) -> Choice:
+        """Choose the nodes of an elastic job. The layout stays one that fits on all, since any may take over."""
+        layout = on_all_nodes.strategy
+        choice = choose(replace(job, fixed_layout=layout, keeps_all_nodes=False))
+        if choice.active_ranks is None:
+            return choice
+        if hardware.step_times is not None:
+            # One or two passes cannot show that a node is too slow. The job's shares follow its real steps anyway.
+            fastest = (min(hardware.step_times),) * len(hardware.nodes)
+            equal_nodes = self._job_on(replace(hardware, step_times=fastest))
+            if choose(replace(equal_nodes, fixed_layout=layout, keeps_all_nodes=False)).active_ranks is None:
+                return on_all_nodes
+        if hardware.own_rank in choice.active_ranks:
+            return choice
+
+        assert choice.step_time is not None, "`choose` predicts"
+        link = hardware.links[hardware.nodes[hardware.own_rank]]
+        # The node downloads the state, and then exchanges about as much again until its review.
+        transfer_seconds = 2 * MODELS_PER_CHANGE * job.workload.gradient_bytes / link.bandwidth
+        trial_seconds = _TRIAL_SECONDS + _LATENCIES_PER_TRIAL * link.latency + transfer_seconds
+        steps = standby_steps(trial_seconds / choice.step_time, self.request.options.steps, is_confirmed=False)
+        return replace(choice, standby_steps=steps)
+
+    def _choice_of_job(self, strategy: str) -> Choice:
+        """Adopt the strategy of an elastic job. Its figures arrive with the job's state, and are printed then."""
+        return Choice(strategy=self.auto.keep(strategy), headline=_JOINED, reasons={})
+
+    def _choose_checked(self, job: AutoJob) -> Choice:
+        """Choose for `job`, but split the user's model only if that passes the preflight check or is unavoidable."""
+        choice = choose(job)
+        if job.task is None or is_builtin(job.task) or not choice.strategy.splits_model:
+            return choice
+        run = self.request.run
+        workers = run.workers if choice.active_ranks is None else len(choice.active_ranks)
+        chosen_run = unchecked_copy(run, strategy=choice.strategy, workers=workers)
+        launch = current_launch(run.engine)
+        findings = launch.on_rank_zero(lambda: preflight_check(chosen_run, self.request.options, is_resumed=False))
+        warnings = [finding.message for finding in findings if finding.is_warning]
+        if not warnings:
+            return choice
+        try:
+            return choose(replace(job, allows_splitting=False))
+        except InsufficientMemoryError:
+            return replace(choice, reasons={**choice.reasons, "Quality": "; ".join(warnings)})
+
+    def _nodes(self) -> tuple[int, ...]:
+        """Return the node of each worker, as its context will."""
+        topology = current_launch(self.request.run.engine).topology
+        if topology is None:
+            return self.request.placement.nodes
+        return tuple(topology.machine_by_rank[: self.request.run.workers])
+
+    def _nominal_hardware(self) -> Hardware:
+        """Return what is known without measuring: the cluster, or that all devices are like this machine's."""
+        nodes = self._nodes()
+        if self.request.run.engine != "real":
+            return Hardware(nodes=nodes, memory=self.request.placement.device(0).memory, has_gpus=False)
+        device = torch.device(select_device(self.request.options.device, self.request.run.workers))
+        workers_here = (
+            nodes.count(nodes[current_launch().rank % len(nodes)]) if current_launch().is_launched else len(nodes)
+        )
+        return Hardware(nodes=nodes, memory=device_memory(device, workers_here), has_gpus=device.type == "cuda")
+
+    def _weights_fit(self, hardware: Hardware) -> bool:
+        """Return False if the weights of an untraced model, whose prediction omits frozen ones, exceed a device."""
+        return self.request.workload is not None or min_replica_bytes(self.request.task) < hardware.memory
+
+    def _reason_not_to_measure(self, step_time: float) -> str | None:
+        if self.request.elastic is not None:  # the others may have chosen already
+            return None
+        if self.request.run.workers == 1:
+            return "one worker has nothing to exchange"
+        if self.request.run.engine != "real":
+            return None
+        # The estimate means nothing without a trace, and knows neither the loading of data nor a launcher's links.
+        # It is trusted only to spare the start of more processes, which a real launch does not need.
+        launch = current_launch()
+        if self.request.workload is None or launch.is_launched:
+            step_time = math.inf
+        if _is_too_short(self.request.options.steps, step_time, _is_on_one_machine(self.request.run)):
+            return "the run is too short to be worth measuring"
+        return None
+
+    def _job_on(self, hardware: Hardware) -> AutoJob:
+        run = self.request.run
+        cluster = run.cluster
+        if run.engine == "real":
+            cluster = hardware.cluster()
+            if "batch_split" in run.cluster.model_fields_set:
+                cluster = cluster.model_copy(update={"batch_split": run.cluster.batch_split})
+        if self.request.elastic is not None:
+            cluster = cluster.model_copy(update={"batch_split": "speed"})
+        workload = self.request.workload
+        compute_model = self.request.compute_model
+        is_trace_misleading = workload is not None and self._is_trace_misleading(workload, cluster, hardware)
+        if workload is None or is_trace_misleading:
+            model = build_meta_model(self.request.task)
+            device = cluster.nodes[0].device
+            seconds = _FLOP_PER_PARAMETER * sum(p.numel() for p in model.parameters()) / max(device.flops.values())
+            if hardware.step_times is not None:
+                seconds = min(hardware.step_times) / hardware.samples
+            workload = untraced_workload(model, device, seconds)
+            compute_model = Roofline()
+        batch = max(run.batch, len(hardware.nodes))  # an elastic job may have more workers than samples
+        placement = with_step_times(cluster, hardware, workload, compute_model)
+        set_node_speeds(placement, workload, batch, compute_model)
+        job = replace(self._job(workload, placement, compute_model, batch), node_names=hardware.node_names)
+        return replace(job, allows_splitting=False) if is_trace_misleading else job
+
+    def _is_trace_misleading(self, workload: Workload, cluster: Cluster, hardware: Hardware) -> bool:
+        """Return whether the trace misses most of the measured step, and is not needed to fit the model into memory.
+
+        Scaling it to the measurement would also scale the optimizer, the codec and all else that shares do not divide.
+        """
+        if hardware.step_times is None:
+            return False
+        compute_model = self.request.compute_model
+        predicted = step_times(workload, cluster.nodes[0].device, hardware.samples, compute_model)
+        if min(hardware.step_times) <= _MAX_TRACE_ERROR * predicted.total:
+            return False
+        num_workers = len(hardware.nodes)
+        whole_batches = num_workers * self.request.run.batch
+        cost = CostCache(workload).evaluate(DDP(), Placement(cluster, num_workers), whole_batches, compute_model)
+        return cost.fits_with_margin
+
+    def _job(self, workload: Workload, placement: Placement, compute_model: ComputeModel, batch: int) -> AutoJob:
+        is_trained = self.request.run.task is not None
+        options = self.request.options
+        steps = options.given_steps or options.steps  # a comparison may run it again with more
+        return AutoJob(
+            workload=workload,
+            placement=placement,
+            batch=batch,
+            compute_model=compute_model,
+            task=self.request.task if is_trained else None,
+            steps=steps if is_trained else None,  # the steps of a workload stand for a long run
+            exact=self.auto.exact,
+            disk_by_rank=self.request.disks.leader_by_rank if self.request.elastic is None else (),
+            is_elastic=self.request.elastic is not None,
+            keeps_all_nodes=self.request.elastic is not None or self.request.checkpoint is not None,
+        )
+
+
+def hint_notes(run: BaseRun, options: RunOptions, result: RunResult) -> list[str]:
+    """Return what `auto` would have gained, if most of the step of the finished run was communication."""
+    strategy = run.strategy
+    if not isinstance(strategy, GivesHint) or run.task is None or not result.timing.step_time:
+        return []
+    split = StepSplit(
+        compute=result.timing.step_time - result.timing.exposed_communication,
+        communication=result.timing.exposed_communication,
+        on_gpu=run.engine == "real" and select_device(options.device, run.workers) == "cuda",
+    )
+    if run.engine == "simulated":
+        split = replace(split, on_gpu=with_cluster(run).cluster.nodes[0].device.efficiency_profile is not None)
+    is_short = _is_too_short(options.steps, result.timing.step_time, _is_on_one_machine(run))
+    if not split.is_mostly_communication or (run.engine == "real" and is_short):
+        return []
+    text = strategy.hint(build_meta_model(run.task), split, run.workers, run.task, options.steps)
+    return [] if text is None else [text]
+
+
+def _is_on_one_machine(run: BaseRun) -> bool:
+    topology = current_launch(run.engine).topology
+    return topology is None or len(set(topology.machine_by_rank)) == 1
+
+
+def _is_too_short(steps: int, step_time: float, is_on_one_machine: bool) -> bool:
+    """Return whether measuring would cost more time than it can save."""
+    return steps < _MIN_STEPS_TO_MEASURE or (is_on_one_machine and steps * step_time < _MIN_SECONDS_TO_MEASURE)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _HardwareMeasurement:
+    """What every rank runs. It returns the hardware, or the strategy of the job that is already running.
+
+    Attributes:
+        times_step: Whether a device has room for the whole model and `samples` samples.
+        flop_per_sample, dtype: If it has not, the step is estimated from these. None if the model has no trace.
+        nominal: Given if the cluster is known, and only the step is not.
+    """
+
+    task: Task
+    samples: int
+    times_step: bool
+    flop_per_sample: float | None
+    dtype: torch.dtype
+    nominal: Hardware | None
+    elastic: ElasticConfig | None
+
+    def __call__(self, ctx: Context) -> Hardware | str:
+        if self.elastic is None:
+            return self._measure(ctx)
+        ctx.join_job(self.elastic.invite, self.elastic.timeout)
+        assert ctx.elastic is not None
+        with closing(ctx.elastic):
+            ctx.elastic.announce_timing()
+            return self._measure(ctx)
+
+    def _measure(self, ctx: Context) -> Hardware | str:
+        seconds = None
+        if self.times_step:
+            seconds = tuple(measure_step_times(ctx, self.task, self.samples))
+        if self.nominal is not None:
+            return replace(self.nominal, step_times=seconds, samples=self.samples)
+        own_seconds = None if seconds is None else seconds[ctx.rank]
+        if own_seconds is None and self.flop_per_sample:
+            own_seconds = estimate_step_time(ctx, self.samples * self.flop_per_sample, self.dtype)
+        memory = device_memory(ctx.device, ctx.nodes.count(ctx.nodes[ctx.rank]))
+
+        def measure(members: Members) -> Hardware:
+            begin = ctx.clock.now()
+            hardware = measure_hardware(ctx, members, own_seconds, self.samples, memory)
+            return replace(
+                hardware,
+                own_rank=members.group.rank(),
+                is_step_estimated=not self.times_step,
+                probe_seconds=ctx.clock.now() - begin,
+            )
+
+        if ctx.elastic is None:
+            return measure(Members(group=ctx.workers, nodes=ctx.nodes))
+        return ctx.elastic.find_strategy_or_measure(measure)

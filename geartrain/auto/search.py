@@ -1,0 +1,175 @@
+"""Chooses the nodes, the layout and the exchange together, by the predicted time to the final quality."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from functools import cached_property
+
+from geartrain.auto import rule
+from geartrain.auto.candidates import AutoCandidate, CandidateSearch
+from geartrain.auto.job import AutoJob
+from geartrain.auto.subsets import NodeSubsets, Ranks
+from geartrain.common.errors import InsufficientMemoryError
+from geartrain.common.units import format_memory
+from geartrain.simulator.costs.terms import local_batch_sizes
+
+
+class AutoSearch:
+    """The search for one job. Raises `ConfigurationError` if even `ddp` is invalid for it.
+
+    Attributes:
+        plain: The prediction of `ddp` on all workers.
+    """
+
+    def __init__(self, job: AutoJob) -> None:
+        self._job = job
+        self._subsets = NodeSubsets(job)
+        self._searches: dict[Ranks, list[CandidateSearch]] = {}
+        self.plain = self._searches_on(job.all_ranks)[0].plain
+
+    @cached_property
+    def single_machine(self) -> AutoCandidate | None:
+        """The fastest exact candidate on one node, or None if the model fits on none."""
+        candidates = self._find_exact(self._subsets.single_machines(), [])
+        return _apply_rule(candidates) if candidates else None
+
+    def replica_machine(self, among: Ranks) -> AutoCandidate | None:
+        """Return the fastest exact candidate on one of the nodes of `among` in which each device holds the model."""
+        candidates = []
+        for ranks in self._subsets.single_machines(among):
+            candidate = self._searches_on(ranks)[0].replicated
+            if candidate is not None and not candidate.strategy.splits_model:
+                candidates.append(candidate)
+        return _apply_rule(candidates) if candidates else None
+
+    def fallback_step_time(self, candidate: AutoCandidate) -> float | None:
+        """Return the step time of `candidate` with `rule.FALLBACK`, or None if the job cannot run that."""
+        search = self._searches_on(candidate.ranks)[-1]  # with shares by speed, if those are faster
+        prediction = search.predict(candidate.layout, rule.FALLBACK)
+        return None if prediction is None else prediction.step_time
+
+    def best(self) -> AutoCandidate:
+        """Return the candidate to train with. Raises `InsufficientMemoryError` if there is none."""
+        candidates = list(self._exact_candidates)
+        if self._job.exact:
+            return _apply_rule(candidates)
+        exact_time = _shortest_time(candidates)
+        time_to_beat = exact_time / rule.MIN_GAIN
+        inexact: list[AutoCandidate] = []
+        for ranks in self._worker_sets:
+            if self._subsets.ideal_step_time(ranks) >= time_to_beat:
+                continue
+            for search in self._searches_on(ranks):
+                inexact += search.inexact(time_to_beat, exact_time)
+                time_to_beat = min(time_to_beat, _shortest_time(inexact))
+        inexact.sort(key=lambda candidate: candidate.step_factor)
+        return _apply_rule(candidates + inexact)
+
+    def best_exact(self) -> AutoCandidate:
+        """Return the best exact candidate. Raises `InsufficientMemoryError` if there is none."""
+        return _apply_rule(self._exact_candidates)
+
+    def simplest(self) -> AutoCandidate:
+        """Return an exact candidate on all workers that fits. Raises `InsufficientMemoryError` if there is none."""
+        search = self._searches_on(self._job.all_ranks)[0]
+        candidate = search.replicated or search.split()
+        if candidate is None:
+            raise self._memory_error()
+        return candidate
+
+    def fits_whole_batch_on_each_node(self) -> bool:
+        """Return whether every node could train alone without saving memory."""
+        machines = self._subsets.single_machines()
+        return all(self._searches_on(ranks)[0].plain.verdict == "fits" for ranks in machines)
+
+    @cached_property
+    def _worker_sets(self) -> list[Ranks]:
+        """The sets of workers that may train, besides a single machine."""
+        if self._job.reason_to_keep_all_nodes:
+            return [self._job.all_ranks]
+        return self._subsets.several_machines() or [self._job.all_ranks]
+
+    @cached_property
+    def _exact_candidates(self) -> list[AutoCandidate]:
+        # The single machine comes first, so that the rule takes more nodes only if they are clearly faster.
+        candidates = []
+        if self.single_machine is not None and not self._job.reason_to_keep_all_nodes:
+            candidates.append(self.single_machine)
+        candidates = self._find_exact(self._worker_sets, candidates)
+        if not candidates:
+            raise self._memory_error()
+        return candidates
+
+    def _find_exact(self, worker_sets: list[Ranks], known: list[AutoCandidate]) -> list[AutoCandidate]:
+        """Return `known`, followed by the exact candidates that may be faster, the simplest first."""
+        candidates = list(known)
+        for ranks in worker_sets:
+            if rule.TOLERANCE * self._subsets.ideal_step_time(ranks) >= _shortest_time(candidates):
+                continue
+            for search in self._searches_on(ranks):
+                if search.replicated is None:
+                    continue
+                candidates.append(search.replicated)
+                overlapped = search.with_small_buckets(search.replicated)
+                if overlapped is not None:
+                    candidates.append(overlapped)
+
+        # Splitting a model restricts the user's code, so it must be needed or gain as much as a lossy exchange.
+        time_to_beat = _shortest_time(each for each in candidates if each.has_spare_memory) / rule.MIN_GAIN
+        for ranks in worker_sets:
+            if self._subsets.ideal_step_time(ranks) >= time_to_beat:
+                continue
+            for search in self._searches_on(ranks):
+                split = search.split(time_to_beat)
+                if split is not None:
+                    candidates.append(split)
+                    time_to_beat = split.time_to_quality / rule.TOLERANCE
+        return candidates
+
+    def _searches_on(self, ranks: Ranks) -> list[CandidateSearch]:
+        """Return a search with the cluster's batch split and, if that may be faster, one with shares by speed."""
+        if ranks in self._searches:
+            return self._searches[ranks]
+        job = self._job
+        cluster = job.placement.cluster
+        searches = [CandidateSearch(job, ranks, cluster)]
+        is_split_given = "batch_split" in cluster.model_fields_set
+        if not is_split_given and len(searches[0].placement.representative_ranks) > 1:
+            by_speed = CandidateSearch(job, ranks, cluster.model_copy(update={"batch_split": "speed"}))
+            is_faster = rule.TOLERANCE * by_speed.plain.compute <= searches[0].plain.compute
+            if is_faster and job.accepts_unequal_shares(min(local_batch_sizes(by_speed.placement, job.batch))):
+                searches.append(by_speed)
+        self._searches[ranks] = searches
+        return searches
+
+    def _memory_error(self) -> InsufficientMemoryError:
+        job = self._job
+        peaks = [self.plain.peak_memory]
+        for searches in self._searches.values():
+            for search in searches:
+                peaks += [prediction.peak_memory for prediction in search.too_large]
+        usage = min((peak.limiting_usage for peak in peaks), key=lambda usage: usage.required / usage.capacity)
+        need = f"it needs {format_memory(usage.required)} of a device's {format_memory(usage.capacity)}"
+        if job.needs_replica_per_node:
+            where = "on no node" if self.single_machine is None else "on only some nodes"
+            message = (
+                f"the model fits {where} of this elastic job, in which each node holds all of it: {need}.\n"
+                "  start the nodes with torchrun instead, where auto can split the model into a pipeline"
+            )
+            if self.single_machine is not None:
+                message += ", or leave out the nodes with the least memory"
+        else:
+            message = (
+                f"the model fits in no layout that auto tries: {need}.\n"
+                "  give more workers, or let `geartrain plan` try other ways to save memory"
+            )
+        return InsufficientMemoryError(message, required_bytes=usage.required, available_bytes=usage.capacity)
+
+
+def _shortest_time(candidates: Iterable[AutoCandidate]) -> float:
+    return min((candidate.time_to_quality for candidate in candidates), default=math.inf)
+
+
+def _apply_rule(candidates: list[AutoCandidate]) -> AutoCandidate:
+    return candidates[rule.choose([candidate.estimate for candidate in candidates])]

@@ -1,0 +1,1 @@
+"""Compares, searches, tunes and checks strategies."""

@@ -1,0 +1,1 @@
+"""The interfaces between tasks, strategies and engines, the training step, and its results."""

@@ -1,0 +1,94 @@
+"""Times how long the first steps wait for their gradients, for a hint on slow links."""
+
+from __future__ import annotations
+
+import logging
+import statistics
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+from torch import nn
+
+from geartrain.common.terminal_text import wrap_text
+from geartrain.core.context import Context
+
+if TYPE_CHECKING:
+    from geartrain.core.task.definition import Task
+
+logger = logging.getLogger(__name__)
+
+_TIMED_STEPS = 5
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepSplit:
+    """The seconds of a step in which a worker computes, and those in which it only waits for the exchange."""
+
+    compute: float
+    communication: float
+    on_gpu: bool
+
+    @property
+    def is_mostly_communication(self) -> bool:
+        return self.communication > self.compute
+
+
+@runtime_checkable
+class GivesHint(Protocol):
+    """A `Strategy` that knows of a faster one for slow links."""
+
+    def hint(
+        self, model: nn.Module, split: StepSplit, num_workers: int, task: Task | None = None, steps: int | None = None
+    ) -> str | None:
+        """Return what the other one would gain, or None if that is little."""
+
+
+class ExchangeTimer:
+    """Logs a hint once. It reads the clock, which waits for the GPU, only in the first few steps, and sends nothing.
+
+    Args:
+        get_hint: Returns the text. That may take seconds.
+        patience: The seconds of waiting after which the hint is worth that.
+    """
+
+    def __init__(self, ctx: Context, get_hint: Callable[[StepSplit], str | None], patience: float) -> None:
+        self._ctx = ctx
+        self._get_hint = get_hint
+        self._patience = patience
+        self._last_end: float | None = None
+        self._compute_times: list[float] = []
+        self._waits: list[float] = []
+        self._num_steps = 0
+        self._is_done = False
+
+    def time_wait(self, wait: Callable[[], None]) -> None:
+        """Call `wait`, which blocks until the step's gradients have arrived."""
+        self._num_steps += 1
+        if len(self._waits) == _TIMED_STEPS:
+            wait()
+            self._hint_if_due()
+            return
+        begin = self._ctx.clock.now()
+        wait()
+        end = self._ctx.clock.now()
+        if self._last_end is not None:
+            self._compute_times.append(begin - self._last_end)
+            self._waits.append(end - begin)
+        self._last_end = end
+
+    def _hint_if_due(self) -> None:
+        if self._is_done:
+            return
+        split = StepSplit(
+            compute=statistics.median(self._compute_times),
+            communication=statistics.median(self._waits),
+            on_gpu=self._ctx.has_own_gpu,
+        )
+        if not split.is_mostly_communication:
+            self._is_done = True
+        elif self._num_steps * split.communication >= self._patience:
+            self._is_done = True
+            text = self._get_hint(split)
+            if text is not None:
+                logger.warning("%s", wrap_text(text, "note: "))

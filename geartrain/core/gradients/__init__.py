@@ -1,0 +1,1 @@
+"""The backward pass, and the buckets in which its gradients are exchanged."""

@@ -1,0 +1,123 @@
+"""Who takes part in a round of a strategy's exchanges.
+
+Sampling, churn and a dead node are one question, which the context answers. A strategy runs every round like this:
+
+    members = membership.start_round()
+    ...start the exchange on members.group, and later wait for it, catching RuntimeError...
+    if not membership.finish_round(succeeded):
+        ...undo the exchange, and repeat the round...
+
+At most one round is open at a time.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import Any, ClassVar, Protocol, runtime_checkable
+
+import torch.distributed as dist
+
+from geartrain.core.gradients.finite import UpdateNorms
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Members:
+    """The workers of one round.
+
+    Attributes:
+        group: Their process group. If the members can change, nothing else uses it, its collectives raise
+            `RuntimeError` when a member is lost, and it needs no common launch order with other groups.
+        nodes: Node index of each group rank.
+        node_names: In an elastic job, the name of each node.
+        rejoined: Whether this worker was away, and has just received the shared state. What it has computed belongs
+            to older weights, so its weight in this round must be zero.
+        node_share: In an elastic job, a worker knows its weight only relative to the others of its node. This is the
+            factor that makes it relative to all members.
+        mixes_devices: Whether the members may have different types of device. The group then takes CPU tensors too.
+        norms: In an elastic job, collects what this worker sends and receives. If that is not finite, the round fails,
+            and is repeated with `rejoined` on the node at fault.
+        is_void: Whether no member has a finite contribution, so that the result must not be applied.
+    """
+
+    group: dist.ProcessGroup
+    nodes: tuple[int, ...]
+    node_names: tuple[str, ...] = ()
+    rejoined: bool = False
+    node_share: float = 1.0
+    mixes_devices: bool = False
+    norms: UpdateNorms | None = None
+    is_void: bool = False
+
+
+class SharedState(Protocol):
+    """The state that is equal on all members at the start of a round, and that a worker which was away needs.
+
+    It consists of tensors and JSON values in nested lists and dictionaries. A new worker may lack some of the tensors,
+    such as an optimizer's moments.
+    """
+
+    def shared_state_dict(self) -> dict[str, Any]: ...
+
+    def load_shared_state_dict(self, state: dict[str, Any]) -> None: ...
+
+
+@runtime_checkable
+class ReplayableState(SharedState, Protocol):
+    """A shared state that can be brought up to date from an older copy, by the updates of the rounds since then.
+
+    Attributes:
+        updated_keys: The entries of `shared_state_dict` that the updates determine. The others should be small.
+    """
+
+    updated_keys: ClassVar[tuple[str, ...]]
+
+    def apply_update(self, update: dict[str, Any]) -> None:
+        """Apply what a member has passed to `Membership.log_update`."""
+
+
+class Membership(ABC):
+    """Agrees with the other workers on the members and the outcome of each round. See `Context.membership`."""
+
+    @abstractmethod
+    def start_round(self) -> Members:
+        """Return the members of the next round.
+
+        This may load the shared state, and so overwrite the weights. Do not call it during forward or backward.
+        """
+
+    @abstractmethod
+    def finish_round(self, succeeded: bool) -> bool:
+        """Report whether the exchange succeeded here, and return whether it did on all remaining members.
+
+        They all get the same answer. If it is False, none of them may use the result, and all repeat the round. Call
+        this outside of the `except` block: the error keeps the connections of the failed operation open.
+        """
+
+    def log_update(self, update: dict[str, Any]) -> None:
+        """Report how the last round changes a `ReplayableState`. If anyone needs the update, it is copied."""
+        return
+
+
+class MemberSource(Protocol):
+    """What the training loop puts into `Context.roster`."""
+
+    def membership(self, shared_state: SharedState) -> Membership: ...
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this worker has the current shared state."""
+
+
+class AllWorkers(Membership):
+    """Every worker takes part in every round. A failed exchange ends the run, so the caller must not catch it."""
+
+    def __init__(self, members: Members) -> None:
+        self._members = members
+
+    def start_round(self) -> Members:
+        return self._members
+
+    def finish_round(self, succeeded: bool) -> bool:
+        assert succeeded, "nobody can be left out, so repeating the round would not help"
+        return True

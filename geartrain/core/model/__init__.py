@@ -1,0 +1,1 @@
+"""Inspects a model and its tensors without changing them."""

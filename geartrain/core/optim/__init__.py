@@ -1,0 +1,1 @@
+"""The optimizer step, and what strategies need to know about an optimizer."""

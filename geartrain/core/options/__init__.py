@@ -1,0 +1,1 @@
+"""The types of strategy options, and their text form."""

@@ -1,0 +1,650 @@
+"""`ElasticNode` on the round protocol: the steps, the rounds and the end of a job, on top of a `NodeSession`."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from geartrain.common.devices import synchronize
+from geartrain.common.errors import RunError
+from geartrain.common.job_record import JobRecord, Report
+from geartrain.core.context import Context
+from geartrain.core.elastic import Assignment, ElasticLoop, ElasticNode, RepeatStep, optimizer_options
+from geartrain.core.gradients.finite import UpdateNorms
+from geartrain.core.hooks import StepHooks
+from geartrain.core.membership import Members, Membership, SharedState
+from geartrain.core.model.checksum import tensor_checksum
+from geartrain.elastic.channel import Transfers
+from geartrain.elastic.client import Client
+from geartrain.elastic.final_state import agree_on_final_tensors, weighted_means
+from geartrain.elastic.group import ElasticGroup
+from geartrain.elastic.invite import Invite
+from geartrain.elastic.monitor import WatchedExchange
+from geartrain.elastic.protocol import (
+    FINISH,
+    Participant,
+)
+from geartrain.elastic.replay import UpdateLog, copy_state, is_worth_replaying, replay_updates
+from geartrain.elastic.replica_summary import summarize_replica
+from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeSession
+from geartrain.elastic.state_transfer import check_state
+from geartrain.elastic.workers import merge_reports
+from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
+
+logger = logging.getLogger(__name__)
+
+_Result = TypeVar("_Result")
+
+_MAX_OWN_FAILURES = 3  # consecutive exchanges that raise on this node although nothing has aborted them
+_STANDBY_WEIGHT = 1e-9  # not 0, since all other nodes may be gone
+
+_SECONDS_BEFORE_STANDBY = 5.0
+"""A node stays a member for this long without a share, since a few slow steps may be chance."""
+
+_FIRST_STANDBY_STEPS = 50
+"""A node that was too slow for a share tries again after this many steps. The wait doubles each time."""
+
+_STANDBY_PER_PAUSE = 50
+"""It also waits this many times as long as the job has paused for its last download."""
+
+
+def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float) -> ElasticNode:
+    """Implement `Context.join_job`. Raises `ConfigurationError` if the invite cannot be read."""
+    loaded = Invite.load(invite)
+    connect = partial(Client, loaded, timeout=timeout)
+    server_id = _digest([loaded.ca, loaded.job])
+    return JobNode(ctx, recorder, connect, timeout=timeout, min_nodes=loaded.min_nodes, server_id=server_id)
+
+
+@dataclass(eq=False)
+class _NodeMembership(Membership):
+    """The rounds of one strategy.
+
+    Attributes:
+        purpose, weight: Those of the open round. They are kept while it is repeated.
+        exchange: That of the open round, or None if it has only this node's workers.
+        norms, is_void: See `Members`.
+    """
+
+    node: JobNode
+    shared_state: SharedState
+    local: Members
+    purpose: str | None = None
+    weight: float = 0.0
+    exchange: WatchedExchange | None = None
+    norms: UpdateNorms = field(default_factory=UpdateNorms)
+    is_void: bool = False
+
+    def start_round(self) -> Members:
+        return self.node.start_round(self)
+
+    def finish_round(self, succeeded: bool) -> bool:
+        is_complete = self.node.finish_round(self, succeeded)
+        if is_complete and self.node.update_log is not None:
+            self.node.update_log.num_rounds += 1
+        return is_complete
+
+    def log_update(self, update: dict[str, Any]) -> None:
+        if self.node.update_log is not None:
+            self.node.update_log.add(self.shared_state, update)
+
+
+class JobNode(NodeSession):
+    """See `ElasticNode`, and `NodeSession` for the arguments."""
+
+    _memberships: tuple[_NodeMembership, ...] = ()
+
+    def _reset(self) -> None:
+        super()._reset()
+        self._assignment: Assignment | None = None
+        self._is_in_step = False
+        self._is_finishing = False
+        self._open: _NodeMembership | None = None
+        self.update_log: UpdateLog | None = None  # while other nodes follow this one
+        self._sent_position: tuple[str, bool] | None = None  # see `_serve_state`
+        self._can_join_open_round = False
+        self._awaits_share = False  # since it has downloaded the state
+        self._wants_standby = False
+        self._requested_standby_steps = 0
+        self._next_standby_steps = _FIRST_STANDBY_STEPS
+        self._idle_since = math.inf  # the `JobRecord.time` from which it has had no share
+        self._pause_seconds = 0.0  # for this node's downloads since its last standby
+        self._own_failures = 0
+        self._final_tensors: dict[str, Tensor] = {}
+
+    # --- before training ----------------------------------------------------------------------------------------------
+
+    def membership(self, shared_state: SharedState, local: Members, shard: int = 0) -> Membership:
+        if not self._memberships:
+            self._reset()
+        self._shard = shard
+        if local.group.size() == 1:  # PyTorch has no backend for some devices, such as Apple's
+            channel = Transfers("alone", publish=lambda peer, lane, frame: None).open("alone", ["alone"])
+            local = replace(local, group=ElasticGroup(channel, self._recorder), mixes_devices=True)
+        self._memberships += (_NodeMembership(self, shared_state, local),)
+        return self._memberships[-1]
+
+    @property
+    def has_membership(self) -> bool:
+        return bool(self._memberships)
+
+    def begin(self, loop: ElasticLoop) -> None:
+        self._loop = loop
+        check_state(self._state())  # now, and not in the middle of the job when a node asks for it
+        self._connect()
+        shards = tuple(self._workers.share(self._shard))
+        self._is_replayable = any(self._workers.share(is_worth_replaying(self._shared_states)))
+        shapes, origin = self._fingerprint_model()
+        saved_record = None
+        if self._saved:
+            saved_record = JobRecord.model_validate_json(self._saved["record"])
+            self._is_exact = self._saved["is_exact"]
+            self._is_evicted = self._saved["is_evicted"]
+            self._logged_event = max((event.number for event in saved_record.events), default=0)
+        node = loop.introduce(self._peers.own.node.replace(shards=shards, wants_standby=self._wants_standby))
+        self._peers.update(node=node, step=loop.step, is_exact=self._is_exact, is_evicted=self._is_evicted)
+        if self._workers.rank == 0:
+            self._participant = Participant(
+                self._transport,
+                self._peers,
+                loop.spec.replace(recipe={**loop.spec.recipe, "checksum of the model's shapes": shapes[:8]}),
+                origin=origin,
+                is_resumed=self._saved is not None,
+                saved=saved_record,
+                saved_by=self._saved["node_id"] if self._saved else None,
+                server_id=self._server_id,
+                timeout=self._timeout,
+                min_nodes=self._min_nodes,
+                previous_job=self._previous_job,
+            )
+
+    def _fingerprint_model(self) -> tuple[str, str]:
+        """Return a checksum of the shapes of all shards, and one of the state with which the node starts."""
+        loop = self._loop
+        tensors = loop.tensors()
+        trained = {name: parameter for name, parameter in loop.model.named_parameters() if parameter.requires_grad}
+        shapes = [f"{name} {parameter.shape} {parameter.dtype}" for name, parameter in trained.items()]
+        shapes += [f"{name} {tensors[name].shape}" for name in loop.model.state_dict() if name in tensors]
+        values = [tensor_checksum(tensor) for tensor in tensors.values()]
+        options = [repr(optimizer_options(optimizer)) for optimizer in loop.optimizers]
+        workers = self._workers.share([_digest([self._shard, shapes]), _digest([self._shard, values, options])])
+        # Sets, because nodes may have different numbers of workers.
+        all_shapes = sorted({worker_shapes for worker_shapes, _ in workers})
+        all_values = sorted({worker_values for _, worker_values in workers})
+        return _digest(all_shapes), _digest([all_values, loop.step, loop.order_checksum, loop.spec.strategy])
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    def begin_step(self) -> Assignment | None:
+        if self._is_in_step:
+            return self._assignment
+        assignment = self._next_assignment()
+        if assignment is not None and self._should_stand_by(assignment):
+            self._stand_by()
+            assignment = self._next_assignment()
+        self._is_in_step = assignment is not None
+        return assignment
+
+    def _next_assignment(self) -> Assignment | None:
+        if self._has_all_steps() or not self._synchronize() or self._has_all_steps():
+            return None
+        assert self.record is not None, "this node is a member"
+        step = self._loop.step
+        if self._assignment is None or step >= self.record.step:
+            self._assignment = _assignment_in(self.record, self.id, step)
+        else:  # it has completed a delayed round early, and the others still use the earlier shares
+            self._assignment = replace(self._assignment, step=step)
+        if self._assignment.fraction > 0:
+            self._awaits_share = False
+        return self._assignment
+
+    def request_standby(self, steps: int) -> None:
+        self._wants_standby = True
+        self._requested_standby_steps = steps
+
+    def _should_stand_by(self, assignment: Assignment) -> bool:
+        record = self.record
+        assert record is not None, "this node is a member"
+        member = record.member(self.id)
+        if member is None or assignment.fraction > 0 or member.local_samples is not None:
+            self._idle_since = math.inf
+            return False
+        if member.wants_standby:
+            return True
+        if self.id not in record.reports:  # it has just joined, and may get a share after this round
+            return False
+        self._idle_since = min(self._idle_since, record.time)
+        if record.time - self._idle_since < _SECONDS_BEFORE_STANDBY:
+            return False
+        return sum(other.stop > other.start for other in record.members) >= self._min_nodes
+
+    def _stand_by(self) -> None:
+        """Wait outside the job, so that no exchange depends on this node."""
+        assert self.record is not None, "this node is a member"
+        others = [member.id for member in self.record.members if member.stop > member.start]
+        steps = self._requested_standby_steps
+        until_time = 0.0
+        if not self._wants_standby:
+            steps = self._next_standby_steps
+            until_time = time.monotonic() + _STANDBY_PER_PAUSE * self._pause_seconds
+        until_step = self._loop.step + steps
+        self._complete_open_round()
+        if self.has_left:
+            return
+        if self._workers.rank == 0:
+            _log_standby(None if self._wants_standby else self.record.spec.microbatch)
+
+        def poll() -> NodeDecision:
+            is_over = self._protocol.poll_standby(until_step, until_time, others)
+            if self._protocol.latest is not None:
+                self._loop.on_standby(self._protocol.latest)
+            return NodeDecision(action="found" if is_over else "wait")
+
+        self._peers.announce(is_standby=True)
+        self._catch_up.stop()  # a node that follows this one needs another donor
+        self._decide(poll, is_in_round=False)
+        # One skipped step hardly changes the speed, but lets the next measurement replace the earlier ones.
+        speed = self._loop.speed_after_standby(1 if self._wants_standby else self._next_standby_steps)
+        self._peers.announce(is_standby=False, node=self._peers.own.node.replace(speed=speed, wants_standby=False))
+        self._wants_standby = False
+        self._next_standby_steps *= 2
+        self._pause_seconds = 0.0
+
+    def _has_all_steps(self) -> bool:
+        return self._loop.spec.steps is not None and self._loop.step >= self._loop.spec.steps
+
+    def end_step(self) -> None:
+        self._is_in_step = False
+        if self.final_step is not None:
+            return
+        self._loop.step += 1
+        self._peers.update(step=self._loop.step)
+        if not self.has_left and any(self._workers.share(self._leave_time < math.inf)):
+            self._complete_open_round()
+            self._leave_job(None)  # before the loop saves, which the others need not wait for
+
+    def _synchronize(self) -> bool:
+        """Wait until this node and all joining ones are members. Return False if it is out of the job."""
+        self._peers.update(step=self._loop.step)
+        try:
+            while not self.has_left and self.final_step is None:
+                decision = self._decide(self._poll_step, is_in_round=self._open is not None)
+                if decision.action == "train":
+                    self._has_joined = True
+                    self._serve_state(decision)
+                    return True
+                if self._open is not None:  # the state is neither sent nor replaced in the middle of a round
+                    self._complete_open_round()
+                elif decision.action == "end":
+                    self._end_job()
+                elif decision.action in ("pause", "download"):
+                    self._transfer_state(decision)
+            return False
+        finally:
+            self._can_join_open_round = False
+            self._peers.update(is_ready=True)
+            self._catch_up.resume()
+
+    def _poll_step(self) -> NodeDecision:
+        self._peers.update(is_ready=not self._is_replayable or self._catch_up.needs_pause)
+        if self._can_join_open_round:
+            self._protocol.join_open_round()
+        action = self._protocol.poll_step(is_finishing=self._is_finishing)
+        record = self._protocol.latest
+        if record is None:
+            return NodeDecision(action=action)
+        if action == "train":
+            # Only the receiver decides whether to follow. Its state may have had another size when it began.
+            routes = self._catch_up.plan_uploads(record, is_paused=False)
+            return NodeDecision(action=action, uploads=routes)
+        is_outsider = bool(record.members) and not record.member(self.id) and not record.joiner(self.id)
+        can_follow = self._is_replayable and not record.is_finished and not self._transport.error
+        if action == "wait" and is_outsider and can_follow:
+            action = "download"
+        if self._open is not None:
+            return NodeDecision(action=action)
+        if action == "pause":
+            return NodeDecision(action=action, uploads=self._catch_up.plan_uploads(record, is_paused=True))
+        if action == "download":
+            return NodeDecision(action=action, download=self._catch_up.plan_download(record))
+        return NodeDecision(action=action)
+
+    @property
+    def _shared_states(self) -> list[SharedState]:
+        return [membership.shared_state for membership in self._memberships]
+
+    def _serve_state(self, decision: NodeDecision) -> None:
+        """Start the uploads of `decision`, and queue what is new for the nodes that follow this one."""
+        routes = decision.uploads
+        log = self.update_log
+        if log is not None and not log.is_complete:
+            routes = tuple(route for route in routes if not route.follows)
+        snapshot = None
+        if any(route.follows for route in routes):
+            assert self.record is not None, "this node is a member"
+            # A follower can continue from here unless it would miss the start of a round, or the step of a pause.
+            can_continue = self._open is None and (decision.action == "pause" or not self.record.joining)
+            position = (self.record.state.id, can_continue)
+            has_news = self._sent_position not in (position, (self.record.state.id, True))
+            has_new_follower = self._catch_up.has_new_follower(routes)
+            if has_news or has_new_follower:
+                state = {**self._state(), "can_continue": can_continue}
+                frozen = self._frozen_tensors(state)
+                is_sender = self._peers.own.node.shards.index(self._shard) == self._workers.rank
+                if log is not None and is_sender:
+                    self._catch_up.send_updates(log.shorten(state, frozen))
+                if has_new_follower:
+                    synchronize(self._ctx.device)
+                    snapshot = copy_state(state if is_sender else {}, frozen.values())
+                self.update_log = UpdateLog(self._shared_states)
+                self._sent_position = position
+        self._catch_up.upload(routes, self._state, snapshot)
+        if not self._catch_up.has_followers:
+            self.update_log = None
+
+    def _frozen_tensors(self, state: dict[str, Any]) -> dict[str, Tensor]:
+        parameters = dict(self._loop.model.named_parameters(remove_duplicate=False))
+        return {name: tensor for name, tensor in state["loop"]["untrained"].items() if name in parameters}
+
+    def _transfer_state(self, decision: NodeDecision) -> None:
+        begin = time.monotonic()
+        with self._recorder.record_blocked_time("state of a node"):
+            synchronize(self._ctx.device)  # the transfers' threads do not use the loop's stream
+            self._serve_state(decision)
+            state = self._catch_up.download(decision.download, lambda: self._loop.tensors().values())
+            if state is not None:
+                self._load_state(state)
+            elif self._workers.rank == 0:
+                self._transport.wait(POLL_SECONDS)
+        if decision.download is not None and not decision.download.follows:
+            self._pause_seconds += time.monotonic() - begin
+
+    def _state(self) -> dict[str, Any]:
+        """Return what a joining node needs."""
+        record = self.record
+        state: dict[str, Any] = {"record": record and record.encode().decode(), "loop": self._loop.state_dict()}
+        if record is not None and record.is_finished:
+            state["final"] = self._loop.tensors()
+        else:
+            state["strategies"] = [membership.shared_state.shared_state_dict() for membership in self._memberships]
+        return state
+
+    def _load_state(self, state: dict[str, Any]) -> None:
+        record = JobRecord.model_validate_json(state["record"])
+        if "updates" in state:
+            state = replay_updates(self._shared_states, state)
+        if record.is_finished:
+            self._final_tensors = state["final"]
+            self._loop.load_tensors(self._final_tensors)
+        else:
+            for membership, shared in zip(self._memberships, state["strategies"], strict=True):
+                membership.shared_state.load_shared_state_dict(shared)
+                membership.purpose = None
+        self._loop.load_state_dict(state["loop"])
+        self._awaits_share = True
+        self._assignment = None
+        self._peers.update(step=self._loop.step)
+        if self._participant is not None:
+            can_continue = state.get("can_continue", True)
+            self._participant.adopt(record, is_exact=can_continue)
+            self._can_join_open_round = can_continue
+            if "updates" in state and self._participant.latest is not None:
+                lag = max(0, self._participant.latest.state.index - record.state.index)
+                self._catch_up.note_lag(lag, can_join=can_continue)
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    def start_round(self, membership: _NodeMembership) -> Members:
+        """See `Membership.start_round`."""
+        self._complete_open_round()
+        membership.norms = UpdateNorms()
+        if membership.purpose is None:
+            membership.is_void = False
+            prefix = FINISH if self._is_finishing else "update"
+            membership.purpose = f"{prefix} {self._memberships.index(membership)} in step {self._loop.step}"
+            membership.weight = 0.0
+            if self._assignment is not None and not self._awaits_share:
+                membership.weight = self._loop.round_weight(self._assignment)
+
+        share = None
+        repeats_steps = self.record is not None and self.record.spec.repeats_steps
+        if self._is_in_step and self._assignment is not None and repeats_steps:
+            share = (self._assignment.start, self._assignment.stop)
+        record = self._open_round(membership.purpose, share)
+        if record is None and share is not None:
+            membership.purpose = None
+            self._is_in_step = False
+            raise RepeatStep
+        self._open = membership
+        if record is None:
+            self._is_exact = False
+            self._peers.update(is_exact=False)
+            is_void = membership.is_void
+            return replace(membership.local, rejoined=is_void, is_void=is_void, norms=membership.norms)
+
+        membership.exchange, members = self._open_round_exchange(record, membership.purpose)
+        member = record.member(self.id)
+        assert member is not None, "only members open rounds"
+        return replace(members, rejoined=member.is_muted, node_share=membership.weight, norms=membership.norms)
+
+    def finish_round(self, membership: _NodeMembership, succeeded: bool) -> bool:
+        """See `Membership.finish_round`."""
+        exchange = membership.exchange
+        membership.exchange = None
+        is_abandoned = self._open is not membership
+        if not is_abandoned:
+            self._open = None
+        if exchange is None:
+            if not succeeded:
+                raise RunError(f"an exchange among this node's own workers has failed in step {self._loop.step + 1}")
+            if not membership.is_void and not all(self._workers.share(membership.norms.are_finite())):
+                membership.is_void = True
+                self._loop.skip_update()
+                return False
+        elif is_abandoned:
+            self._close_exchange(exchange)
+            return False
+        elif self._finish_exchange(exchange, self._report(membership, exchange) if succeeded else None):
+            assert self.record is not None, "the round was committed"
+            self.rounds_by_num_nodes[len(exchange.node_ids)] += 1
+            self._loop.on_commit(self.record)
+        else:
+            return False
+        membership.purpose = None
+        return True
+
+    def _report(self, membership: _NodeMembership, exchange: WatchedExchange) -> Report:
+        """Return this worker's part of the acknowledgement of a strategy's round."""
+        hooks = membership.shared_state
+        replica = None
+        if len(exchange.node_ids) > 1 and isinstance(hooks, StepHooks):
+            replica = summarize_replica(hooks.replica_tensors(), exchange.name, hooks.steps_per_round)
+        return self._loop.report().replace(
+            update_norm=membership.norms.contribution_norm(),
+            is_result_finite=membership.norms.is_result_finite(),
+            replica=replica,
+        )
+
+    def all_gather(self, value: Any) -> list[Any] | None:
+        self._complete_open_round()
+        return self._gather(f"gather in step {self._loop.step}", Report(value=value))
+
+    def change_strategy(self, strategy: str, *, repeats_steps: bool) -> bool:
+        self._complete_open_round()
+        if self.update_log is not None:  # a round without an update, so that followers get a new snapshot
+            self.update_log.num_rounds += 1
+        report = Report(new_strategy=(strategy, repeats_steps))
+        return self._gather(f"change in step {self._loop.step}", report) is not None
+
+    def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+        if not any(self._workers.share(bool(tensors))):
+            return {}
+        return self.run_round("average", lambda members: weighted_means(tensors, self._replica_weight(), members.group))
+
+    def run_round(self, purpose: str, run: Callable[[Members], _Result]) -> _Result | None:
+        self._complete_open_round()
+        purpose = f"{purpose} in step {self._loop.step}"
+        while (record := self._open_round(purpose)) is not None:
+            exchange, members = self._open_round_exchange(record, purpose)
+            result = None
+            report = None
+            with suppress(RuntimeError):
+                result = run(members)
+                report = Report()
+            if self._finish_exchange(exchange, report):
+                return result
+        return None
+
+    def _replica_weight(self) -> float:
+        """Return this worker's weight in a mean of replicas. On standby, its batch-norm statistics are outdated."""
+        fraction = 0.0 if self._assignment is None else self._assignment.fraction
+        return max(fraction, _STANDBY_WEIGHT) / self._ctx.num_workers
+
+    def _gather(self, purpose: str, own: Report) -> list[Any] | None:
+        capacity = self._loop.report()
+        while self._open_round(purpose) is not None:
+            if self._commit(own.replace(speed=capacity.speed, max_share=capacity.max_share)):
+                assert self.record is not None, "the round was committed"
+                return [report.value for report in self.record.reports.values()]
+        return None
+
+    def _complete_open_round(self) -> None:
+        """Commit a delayed round now. Abandon a round that a forward pass has opened, so that it is repeated."""
+        if self._open is not None and isinstance(self._open.shared_state, StepHooks):
+            self._open.shared_state.wait_for_transfers()
+        if self._open is not None and self._open.exchange is not None:
+            self._open.exchange.group.abort("another round has begun")
+        self._open = None
+
+    def _open_round(self, purpose: str, share: tuple[int, int] | None = None) -> JobRecord | None:
+        """Return the record of the next round, or None if this node cannot take part. See `Participant.poll_round`."""
+        if self.has_left or self.final_step is not None or not self._is_exact:
+            return None
+        decision = self._decide(lambda: NodeDecision(action=self._protocol.poll_round(purpose, share)))
+        return self.record if decision.action == "exchange" else None
+
+    def _open_round_exchange(self, record: JobRecord, purpose: str) -> tuple[WatchedExchange, Members]:
+        name = _digest([record.round_id, purpose])
+        return self._open_exchange(name, record.members, lambda: self._protocol.reason_to_abort(record))
+
+    def _finish_exchange(self, exchange: WatchedExchange, report: Report | None, *, ends_job: bool = False) -> bool:
+        """Return whether the round was committed. `report` is None if the exchange has failed on this worker."""
+        is_own_failure = report is None and not exchange.group.is_aborted_externally
+        if report is None:
+            self._monitor.abort(exchange, "it has raised an error on this node")
+        outcomes = self._workers.share([report and report.encode().decode(), is_own_failure])
+        is_committed = False
+        if all(text is not None for text, _ in outcomes):
+            reports = [Report.model_validate_json(text) for text, _ in outcomes]
+            is_committed = self._commit(merge_reports(reports, self._peers.own.node.shards), ends_job=ends_job)
+        elif self._participant is not None:
+            self._participant.fail_round()
+
+        if is_committed:
+            self._own_failures = 0
+        else:
+            exchange.group.abort("the round was not committed")
+            logger.info("The exchange of step %d has failed: %s", self._loop.step + 1, exchange.group.error)
+            self._own_failures += any(is_own for _, is_own in outcomes)
+        self._close_exchange(exchange)
+        if self._own_failures >= _MAX_OWN_FAILURES:
+            cause = f" ({exchange.group.error})" if exchange.group.channel.is_error_local else ""
+            self._leave_job(f"{self._own_failures} exchanges in a row have raised an error on this node{cause}")
+        return is_committed
+
+    def _commit(self, report: Report, *, ends_job: bool = False) -> bool:
+        if self.has_left:
+            return False
+        step = self._loop.step + 1 if self._is_in_step else self._loop.step
+        report = report.replace(wants_standby=self._wants_standby)
+        decision = self._decide(
+            lambda: NodeDecision(action=self._protocol.poll_commit(report, step, ends_job=ends_job))
+        )
+        return decision.action == "apply"
+
+    # --- finishing ----------------------------------------------------------------------------------------------------
+
+    def finish(self, finish_strategy: Callable[[], None]) -> None:
+        self._is_in_step = False
+        self._complete_open_round()
+        self._is_finishing = True
+        has_finished_strategy = False
+        while self._synchronize():
+            assert self.record is not None, "this node is a member"
+            self._assignment = self._assignment or _assignment_in(self.record, self.id, self._loop.step)
+            # Members that are still training drop out of this round, and later download the final model.
+            if self._gather(f"{FINISH} after step {self._loop.step}", Report()) is not None:
+                finish_strategy()
+                has_finished_strategy = True
+                self._commit_final_model()
+        if self.has_left and self.record is not None and self.record.is_finished:  # it was only serving other nodes
+            self.has_left = False
+            self.failure = None
+            self._end_job()
+        if self.final_step is not None and not has_finished_strategy:
+            finish_strategy()
+            self._loop.load_tensors(self._final_tensors)
+
+    def _commit_final_model(self) -> None:
+        purpose = f"{FINISH} with the final model"
+        while (record := self._open_round(purpose)) is not None:
+            exchange, members = self._open_round_exchange(record, purpose)
+            source = None
+            for position, member in enumerate(record.members):
+                if member.id == self._loop.final_source:
+                    source = members.nodes.index(position)
+            tensors = {}
+            report = None
+            with suppress(RuntimeError):
+                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members, source)
+                report = Report()
+            if self._finish_exchange(exchange, report, ends_job=True):
+                self._loop.load_tensors(tensors)
+                return
+
+    def _end_job(self) -> None:
+        assert self.record is not None, "this node has the final state"
+        self.final_step = self.record.step
+        self._loop.step = self.record.step
+        self._previous_job = self.record.job_id
+        self._announce_departure(None)
+
+    def close(self) -> None:
+        for membership in self._memberships:
+            if membership.exchange is not None:
+                membership.exchange.group.abort("this node has left")
+                self._close_exchange(membership.exchange)
+        super().close()
+        self._memberships = ()
+        self._final_tensors = {}
+
+
+def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:
+    member = record.member(node_id)
+    assert member is not None, "only members get assignments"
+    if record.spec.batch is None:
+        fraction = len(member.shards) / sum(len(other.shards) for other in record.members)
+    else:
+        fraction = (member.stop - member.start) / record.spec.batch
+    return Assignment(step=step, start=member.start, stop=member.stop, fraction=fraction)
+
+
+def _log_standby(unit: int | None) -> None:
+    reason = "the others are faster without it"
+    if unit is not None:
+        reason = f"nodes get whole micro-batches of {unit} samples, and it is too slow for one or none is left"
+    logger.warning("This node is on standby, because %s. It will get the final model", reason)
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:32]

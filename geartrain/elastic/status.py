@@ -1,0 +1,299 @@
+"""The status of an elastic job, from its record and its nodes' heartbeats. It needs no PyTorch."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Literal
+
+from rich.table import Table
+
+from geartrain.common.job_record import Event, JobRecord, Member
+from geartrain.common.number_format import format_metric, format_throughput
+from geartrain.common.result import DisplayItem, Paragraph, as_text
+from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters
+from geartrain.elastic.presence import Presence
+
+JobPhase = Literal["not started", "training", "waiting for nodes", "stopped", "failed", "finished"]
+NodePhase = Literal[
+    "training", "standby", "paused", "joining", "downloading", "finished", "disconnected", "left", "evicted"
+]
+
+_DEPARTURES: dict[str, NodePhase] = {"failed": "disconnected", "left": "left", "evicted": "evicted"}
+_GAP = "   "
+_SHOWN_EVENTS = 3
+_OVERDUE_SECONDS = 60
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeStatus:
+    """One node of an elastic job.
+
+    Attributes:
+        share: Its fraction of each global batch.
+        waiting: The fraction of a step in which it does not compute, if that is known.
+        speed: Samples per second while it computes, if that is known.
+        absent_seconds: The time since it left or was removed from the job.
+    """
+
+    name: str
+    device: str
+    state: NodePhase
+    share: float = 0.0
+    waiting: float | None = None
+    speed: float | None = None
+    absent_seconds: float | None = None
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class JobStatus:
+    """A snapshot of an elastic job. Printing it gives the text of `geartrain status`. Unknown values are None.
+
+    Attributes:
+        state: A job is "stopped" if it is unfinished and no node is connected.
+        step, steps: The committed steps, and the length of the job.
+        epoch, epochs: The same in epochs.
+        loss: The mean training loss of the last round, over all nodes.
+        throughput: Recent samples per second, over all nodes.
+        speedup: That, divided by the speed at which `fastest_node` computes in this job.
+        checkpoint_step: The step of the newest checkpoint on any node.
+        dropped_samples: The samples that were lost with failed nodes.
+        events: Recent changes, oldest first.
+    """
+
+    state: JobPhase
+    job_id: str | None = None
+    name: str = "job"
+    strategy: str | None = None
+    step: int = 0
+    steps: int | None = None
+    epoch: float | None = None
+    epochs: float | None = None
+    loss: float | None = None
+    throughput: float | None = None
+    speedup: float | None = None
+    fastest_node: str | None = None
+    seconds_left: float | None = None
+    seconds_since_round: float | None = None
+    checkpoint_step: int | None = None
+    dropped_samples: int = 0
+    failure: str | None = None
+    nodes: tuple[NodeStatus, ...] = ()
+    events: tuple[str, ...] = ()
+
+    def as_json(self) -> dict[str, Any]:
+        """Return what `geartrain status --json` prints."""
+        return asdict(self)
+
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the progress, a row for each node, and the latest events."""
+        yield Paragraph(self._headline(), "bold")
+        if self.failure is not None:
+            yield Paragraph(self.failure, "red")
+        if self.nodes:
+            yield Paragraph("")
+            yield _node_table(self.nodes)
+        if self.job_id is not None:
+            yield Paragraph("")
+            yield Paragraph(self._summary(), "dim")
+        for event in self.events if details else self.events[-_SHOWN_EVENTS:]:
+            yield Paragraph(event, "dim")
+
+    def changes_since(self, previous: JobStatus) -> list[str]:
+        """Return a line for each event that `previous` lacks, and one more if the job's state has changed."""
+        lines = []
+        known = Counter(previous.events)  # a node can join or fail twice after the same step
+        for event in self.events:
+            if known[event] > 0:
+                known[event] -= 1
+            else:
+                lines.append(f"Node {event}")
+        if self.state != previous.state:
+            lines.append(self._describe_state())
+        return lines
+
+    def _describe_state(self) -> str:
+        if self.state == "finished":
+            return f"The job finished after step {self.step}. Stop the server once all nodes have exited."
+        if self.state == "failed":
+            return f"The job failed after step {self.step}: {self.failure}"
+        if self.state == "stopped":
+            return f"The job stopped after step {self.step}, because no node is connected."
+        return f"The job is {self.state}."
+
+    def __repr__(self) -> str:
+        return escape_control_characters(as_text(self.display_items()))
+
+    def _headline(self) -> str:
+        if self.state == "not started":
+            return "The server is running, and no node has started the job yet."
+        parts = [self.name]
+        if self.state != "training":
+            parts.append(self.state)
+        if self.steps is not None:
+            parts.append(f"step {self.step}/{self.steps}")
+        else:
+            parts.append(f"step {self.step}")
+        if self.epoch is not None and self.epochs is not None and self.epochs >= 1:
+            parts.append(f"epoch {self.epoch:.1f}/{round(self.epochs, 1):g}")
+        if self.loss is not None:
+            parts.append(f"loss {format_metric(self.loss)}")
+        if self.seconds_left is not None:
+            parts.append(f"{_format_rough_time(self.seconds_left)} left")
+        progress = _GAP.join(parts)
+        if self.speedup is None:
+            return progress
+        speedup = f"{self.speedup:.1f}x the throughput of {self.fastest_node} alone"
+        if len(progress + _GAP + speedup) > TERMINAL_WIDTH:
+            return f"{progress}\n{speedup}"
+        return progress + _GAP + speedup
+
+    def _summary(self) -> str:
+        parts = [f"{self.strategy} at step {self.step}"]
+        if self.seconds_since_round is not None and self.seconds_since_round > _OVERDUE_SECONDS:
+            parts.append(f"last round {_format_rough_time(self.seconds_since_round)} ago")
+        if self.throughput is not None:
+            parts.append(f"{format_throughput(self.throughput)} samples/s")
+        if self.checkpoint_step is not None:
+            parts.append(f"checkpoint at step {self.checkpoint_step}")
+        if self.dropped_samples:
+            parts.append(f"{self.dropped_samples:,} sample(s) dropped")
+        return ", ".join(parts)
+
+
+def summarize_job(record: JobRecord | None, alive: Mapping[str, Presence], min_nodes: int, now: float) -> JobStatus:
+    """Return the status of a job at the Unix time `now`.
+
+    Only nodes update the record, so it still lists the last ones after they have died. `alive`, the presence of each
+    node that sends heartbeats by its ID, tells which are there.
+    """
+    if record is None:
+        return JobStatus(state="not started", nodes=tuple(_newcomer_status(node) for node in alive.values()))
+    spec = record.spec
+    phase = _job_phase(record, alive, min_nodes)
+    nodes = [_member_status(record, phase, member, alive.get(member.id)) for member in record.members]
+    if record.is_finished:  # any other node outside the record is about to exit
+        others = [_member_status(record, phase, node, None) for node in record.finished_nodes]
+    else:
+        others = [_newcomer_status(node) for node_id, node in alive.items() if record.member(node_id) is None]
+    nodes += others
+    nodes += _departed_nodes(record, {node.name for node in others}, now)
+    status = JobStatus(
+        state=phase,
+        job_id=record.job_id,
+        name=spec.name or "job",
+        strategy=spec.strategy,
+        step=record.step,
+        steps=spec.steps,
+        loss=record.loss,
+        seconds_since_round=max(now - record.time, 0.0),
+        checkpoint_step=record.checkpoint_step,
+        dropped_samples=max(record.dropped_samples, 0),
+        failure=record.failure,
+        nodes=tuple(nodes),
+        events=tuple(str(event) for event in record.events),
+    )
+    if spec.steps_per_epoch:
+        epochs = None if spec.steps is None else spec.steps / spec.steps_per_epoch
+        status = replace(status, epoch=record.step / spec.steps_per_epoch, epochs=epochs)
+    if phase == "training":
+        status = _with_pace(status, record)
+    return status
+
+
+def _job_phase(record: JobRecord, alive: Mapping[str, Presence], min_nodes: int) -> JobPhase:
+    if record.failure is not None:
+        return "failed"
+    if record.is_finished:
+        return "finished"
+    if not alive:
+        return "stopped"
+    num_members = sum(member.id in alive for member in record.members)
+    num_standby = sum(node.is_standby for node in alive.values())
+    if num_members == 0 or num_members + num_standby < min_nodes:
+        return "waiting for nodes"
+    return "training"
+
+
+def _with_pace(status: JobStatus, record: JobRecord) -> JobStatus:
+    status = replace(status, throughput=record.throughput)
+    if record.step_seconds and record.spec.steps is not None:
+        status = replace(status, seconds_left=max(record.spec.steps - record.step, 0) * record.step_seconds)
+    fastest = max(record.members, key=lambda member: member.speed or 0.0)
+    if record.throughput and fastest.speed and len(record.members) > 1:
+        # The job's throughput and the nodes' speeds are averages over different times, so they can disagree.
+        total_speed = sum(member.speed or fastest.speed for member in record.members)
+        speedup = min(record.throughput, total_speed) / fastest.speed
+        status = replace(status, speedup=speedup, fastest_node=fastest.name)
+    return status
+
+
+def _member_status(record: JobRecord, phase: JobPhase, member: Member, presence: Presence | None) -> NodeStatus:
+    node = NodeStatus(name=member.name, device=member.device, state="training", speed=member.speed)
+    if phase == "finished":
+        return replace(node, state="finished")
+    if presence is None:
+        return replace(node, state="disconnected")
+    node = replace(node, share=_share(record, member))
+    if phase != "training" or presence.is_paused:
+        return replace(node, state="paused")
+    if record.spec.batch is not None and node.share == 0:
+        return replace(node, state="standby")
+    if record.throughput and member.speed:
+        computing = node.share * record.throughput / member.speed
+        return replace(node, waiting=max(1 - computing, 0.0))
+    return node
+
+
+def _share(record: JobRecord, member: Member) -> float:
+    if record.spec.batch is not None:
+        return (member.stop - member.start) / record.spec.batch
+    total = sum(report.samples for report in record.reports.values())
+    if total == 0 or member.id not in record.reports:
+        return 0.0
+    return record.reports[member.id].samples / total
+
+
+def _newcomer_status(presence: Presence) -> NodeStatus:
+    state: NodePhase = "joining" if presence.download is None else "downloading"
+    if presence.is_standby:
+        state = "standby"
+    return NodeStatus(name=presence.node.name, device=presence.node.device, state=state)
+
+
+def _departed_nodes(record: JobRecord, listed: set[str], now: float) -> Iterator[NodeStatus]:
+    # A node that is started again has a new ID, but the same name.
+    departures: dict[str, Event] = {}
+    for event in record.events:
+        if event.kind in _DEPARTURES:
+            departures[event.name] = event
+        elif event.kind == "joined":
+            departures.pop(event.name, None)
+    for name, event in departures.items():
+        if name not in listed and record.member(event.node_id) is None:
+            absent = max(now - event.time, 0.0)
+            yield NodeStatus(name=name, device=event.device, state=_DEPARTURES[event.kind], absent_seconds=absent)
+
+
+def _node_table(nodes: tuple[NodeStatus, ...]) -> Table:
+    table = Table("node", "device")
+    table.add_column("share", justify="right")
+    table.add_column("waiting", justify="right")
+    table.add_column("state")
+    for node in nodes:
+        waiting = "-" if node.waiting is None else f"{node.waiting:.0%}"
+        state: str = node.state
+        if node.absent_seconds is not None:
+            state += f" {_format_rough_time(node.absent_seconds)} ago"
+        table.add_row(node.name, node.device, f"{node.share:.0%}", waiting, state)
+    return table
+
+
+def _format_rough_time(seconds: float) -> str:
+    if seconds < 90:
+        return f"{math.ceil(seconds)} s"
+    if seconds < 90 * 60:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h"

@@ -1,0 +1,150 @@
+"""The workers of one node, which are present in an elastic job or absent from it together."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from geartrain.common.job_record import ReplicaSummary, Report
+from geartrain.common.torch_compat import ForwardingGroup
+from geartrain.core.context import Context
+
+_BEAT_SECONDS = 0.2
+_SILENCE_SECONDS = 2.0  # it adds to the time until other nodes give this one up; chosen
+
+
+class NodeWorkers:
+    """Lets the workers of one node exchange small JSON values."""
+
+    def __init__(self, ctx: Context) -> None:
+        self.rank = ctx.rank
+        self._size = ctx.num_workers
+        self._group = ctx.group(range(self._size), gloo=True) if self._size > 1 else None
+
+    def share(self, value: Any) -> list[Any]:
+        """Return the value of each worker."""
+        if self._group is None:
+            return [value]
+        text = bytearray(json.dumps(value).encode())
+        longest = torch.tensor([len(text)], device="cpu")
+        dist.all_reduce(longest, dist.ReduceOp.MAX, group=self._group)
+        sent = torch.frombuffer(text.ljust(int(longest)), dtype=torch.uint8)
+        gathered = [torch.empty_like(sent) for _ in range(self._size)]
+        dist.all_gather(gathered, sent, group=self._group)
+        return [json.loads(received.numpy().tobytes()) for received in gathered]
+
+
+def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
+    """Return a node's report from those of its workers. A field that describes the whole node is the first worker's."""
+    norms = [report.update_norm for report in reports if report.update_norm is not None]
+    return reports[0].replace(
+        samples=sum(report.samples for report in reports),
+        compute_seconds=max(report.compute_seconds for report in reports),
+        loss_sum=sum(report.loss_sum for report in reports),
+        loss_denominator=sum(report.loss_denominator for report in reports),
+        losses=_merge_losses(reports),
+        speed=min((report.speed for report in reports if report.speed is not None), default=None),
+        has_overflow=any(report.has_overflow for report in reports),
+        update_norm=math.hypot(*norms) if norms else None,
+        is_result_finite=all(report.is_result_finite for report in reports),
+        replica=_merge_replicas(reports, shards),
+    )
+
+
+def _merge_replicas(reports: Sequence[Report], shards: Sequence[int]) -> ReplicaSummary | None:
+    """Sum over the shards, and average over the workers that hold the same one, so that a fault on any shows."""
+    terms = []
+    norm = 0.0
+    epsilon = 0.0
+    for report, shard in zip(reports, shards, strict=True):
+        if report.replica is None:
+            return None
+        num_copies = shards.count(shard)
+        terms.append([value / num_copies for value in report.replica.projections])
+        norm = math.hypot(norm, report.replica.norm / math.sqrt(num_copies))
+        epsilon = max(epsilon, report.replica.epsilon)
+    projections = tuple(sum(values) for values in zip(*terms, strict=True))
+    return ReplicaSummary(projections=projections, norm=norm, epsilon=epsilon)
+
+
+def _merge_losses(reports: Sequence[Report]) -> tuple[tuple[int, float, float], ...]:
+    loss_sums = defaultdict[int, float](float)
+    denominators = defaultdict[int, float](float)
+    for report in reports:
+        for step, loss_sum, denominator in report.losses:
+            loss_sums[step] += loss_sum
+            denominators[step] += denominator
+    return tuple((step, loss_sums[step], denominators[step]) for step in loss_sums)
+
+
+class WorkerHeartbeats:
+    """Tells each worker of a node whether all of them are running, until it is closed. All must create one.
+
+    A frozen worker blocks the others of its node, whose threads would go on assuring other nodes that it is alive.
+
+    Attributes:
+        is_hanging: Set this to make this worker count as not running.
+        aborted_group: The last name that any of the workers has passed to `report_abort`.
+    """
+
+    def __init__(self, ctx: Context, node_id: str) -> None:
+        self._rank = ctx.rank
+        self._keys = [f"geartrain/heartbeat/{node_id}/{rank}" for rank in range(ctx.num_workers)]
+        self._abort_key = f"geartrain/aborted/{node_id}"
+        self._own_abort = ""
+        self.aborted_group = ""
+        self.is_hanging = False
+        self._heard = [time.monotonic()] * ctx.num_workers
+        self._closed = threading.Event()
+        self._thread = None
+        if ctx.num_workers > 1:
+            group = ctx.workers.inner if isinstance(ctx.workers, ForwardingGroup) else ctx.workers
+            shared: Any = group.get_group_store()
+            store = shared.clone()  # a connection serves one thread at a time
+            self._thread = threading.Thread(target=self._beat, args=(store,), name="worker heartbeats", daemon=True)
+            self._thread.start()
+
+    def are_all_alive(self) -> bool:
+        """Return whether all workers have been heard lately. Any thread may call this."""
+        if self.is_hanging:
+            return False
+        return self._thread is None or time.monotonic() - min(self._heard) < _SILENCE_SECONDS
+
+    def report_abort(self, group_name: str) -> None:
+        """Tell the other workers, which may be blocked in its exchange, that a group was aborted."""
+        self._own_abort = group_name
+
+    def close(self) -> None:
+        self._closed.set()
+        if self._thread is not None:
+            self._thread.join(_SILENCE_SECONDS)  # a thread that wakes in native code would abort an exiting process
+
+    def _beat(self, store: Any) -> None:
+        with suppress(RuntimeError):  # without its store, the launch is about to end
+            for key in self._keys:
+                store.add(key, 0)  # or reading it would block
+            counts = store.multi_get(self._keys)
+            store.compare_set(self._abort_key, "", "none")
+            reported = ""
+            while not self._closed.is_set():
+                if self._own_abort != reported:
+                    reported = self._own_abort
+                    store.set(self._abort_key, reported)
+                self.aborted_group = store.get(self._abort_key).decode()
+                if not self.is_hanging:
+                    store.add(self._keys[self._rank], 1)
+                previous = counts
+                counts = store.multi_get(self._keys)
+                for rank, count in enumerate(counts):
+                    if count != previous[rank]:
+                        self._heard[rank] = time.monotonic()
+                self._closed.wait(_BEAT_SECONDS)

@@ -1,1 +1,0 @@
-"""Training runs: describe one, execute it, compare several, predict one, or check a strategy."""

@@ -1,0 +1,122 @@
+"""How a node divides its share of an elastic job's batch among its workers and micro-batches."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.core.context import Context
+from geartrain.core.elastic import Assignment
+from geartrain.core.shares import Capacity, divide, share_ranges, split_into_microbatches
+from geartrain.core.task.splitting import has_coupled_loss, min_microbatch_size
+from geartrain.core.task_worker import TaskWorker
+from geartrain.core.training_step import HookedWorker
+
+if TYPE_CHECKING:
+    from geartrain.trainer.loop.trainer import Trainer
+
+
+@dataclass(frozen=True)
+class WorkerShare:
+    """One worker's positions in the global batch, and the sizes of the micro-batches in which it runs them."""
+
+    positions: range
+    microbatch_sizes: list[int]
+
+
+class ShareSplitter:
+    """Finds one worker's part of its node's share.
+
+    Args:
+        speeds: The relative speeds of the node's data shards, or None if they are equal.
+
+    Attributes:
+        shard: The index of this worker's data shard.
+        min_share: The fewest samples with which all the node's workers can take a step.
+        coupled_microbatch: The micro-batch size that this node proposes for a coupled loss, or None for another loss.
+
+    Raises:
+        ConfigurationError: If `micro_batch` does not suit the model or the strategy.
+    """
+
+    def __init__(self, trainer: Trainer, ctx: Context, worker: HookedWorker, speeds: Sequence[float] | None) -> None:
+        assert trainer.elastic is not None, "only an elastic job assigns shares"
+        self._trainer = trainer
+        self.shard, self._num_shards = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
+        self._speeds = speeds
+        self._holds_replica = isinstance(worker, TaskWorker)
+        self._fixed_count = worker.fixed_num_microbatches
+        self._given_size = trainer.elastic.micro_batch
+
+        # By default, a node needs no more memory than it would if it trained alone.
+        num_passes = self._num_shards * (trainer.strategy.num_microbatches or 1)
+        self._max_size = self._given_size or math.ceil(trainer.batch / num_passes)
+        self._min_size = min(min_microbatch_size(worker.model), self._max_size, max(1, trainer.batch // num_passes))
+        self._min_worker_share = self._min_size * (self._fixed_count or 1)
+        self.min_share = self._num_shards * self._min_worker_share
+        if self._fixed_count is not None and self._given_size is not None:
+            raise ConfigurationError(
+                "a pipeline has a fixed number of micro-batches; give num_microbatches instead of {}",
+                Option("micro_batch"),
+            )
+
+        is_coupled = trainer.task.coupled_loss
+        if self._holds_replica:
+            is_coupled = has_coupled_loss(trainer.task, worker.model)
+        self.coupled_microbatch = min(self._max_size, trainer.batch) if is_coupled else None
+
+    def check_unit(self, unit: int) -> None:
+        """Raise `ConfigurationError` unless this node can run the job's whole micro-batches of `unit` samples."""
+        reason = f"the loss couples the samples of a micro-batch, which has {unit} in this job"
+        num_units = math.ceil(self._trainer.batch / unit)
+        if not self._holds_replica:
+            raise ConfigurationError(
+                f"{reason}, but {self._trainer.strategy} would split them\n"
+                "  use ddp or local_sgd, or allow that with Task(coupled_loss=False)"
+            )
+        if self._given_size is not None and self._given_size < unit:
+            raise ConfigurationError(
+                "{}, but this node has {}\n  give the node that starts the job the same value",
+                reason,
+                Option("micro_batch", self._given_size),
+            )
+        if self._num_shards > num_units:
+            raise ConfigurationError(
+                "{}, so a step has too few for {} workers\n  give {}, or start the job with a smaller {}",
+                reason,
+                self._num_shards,
+                Option("workers", num_units),
+                Option("micro_batch"),
+            )
+
+    def split(self, assignment: Assignment, unit: int | None) -> WorkerShare:
+        """Return this worker's part of `assignment`. `unit` is the job's micro-batch size for a coupled loss."""
+        node_share = assignment.stop - assignment.start
+        if node_share == 0:
+            return WorkerShare(range(0), [])
+        speeds = self._speeds or [1.0] * self._num_shards
+        capacities = [Capacity(speed=speed, minimum=self._min_worker_share) for speed in speeds]
+        shares = divide(node_share, capacities, unit=unit or 1, allow_standby=False)
+
+        index = self.shard
+        if self._trainer.task.local_data and self._speeds is None:
+            # Each worker reads its own shard of the dataset, so they take turns with the larger shares.
+            index = (index + assignment.step) % self._num_shards
+        own = share_ranges(shares)[index]
+        positions = range(assignment.start + own.start, assignment.start + own.stop)
+        if unit is not None:
+            return WorkerShare(positions, [min(unit, len(own) - start) for start in range(0, len(own), unit)])
+        # Workers that shard a model communicate in every pass, so they need the same number of micro-batches.
+        count = self._num_microbatches([len(own)] if self._holds_replica else shares)
+        return WorkerShare(positions, split_into_microbatches(len(own), count))
+
+    def _num_microbatches(self, shares: Sequence[int]) -> int:
+        if self._fixed_count is not None:
+            return self._fixed_count
+        needed = math.ceil(max(shares) / self._max_size)
+        possible = min(shares) // self._min_size
+        return min(needed, possible)

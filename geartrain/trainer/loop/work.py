@@ -1,0 +1,151 @@
+"""Where the training loop gets its work, and where it commits a finished step.
+
+The `WorkSource` owns the position in the job, the data loader and the membership. The loop knows none of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from geartrain.checkpoint.manager import CheckpointManager
+from geartrain.core.protocols import (
+    EndsEarly,
+)
+from geartrain.core.shares import describe_batch_split
+from geartrain.core.task.batch import Batches
+from geartrain.core.task.sharded_batches import ShardedBatches
+from geartrain.core.worker import StepResult, Worker
+from geartrain.trainer.callbacks import StepMetrics
+from geartrain.trainer.loop.balancer import Balancer
+from geartrain.trainer.loop.job_history import JobHistory
+from geartrain.trainer.loop.rounds import Rounds
+
+
+@dataclass(frozen=True, kw_only=True)
+class Work:
+    """One worker's part of a step.
+
+    Attributes:
+        step: The index of the step, from 0.
+        batches: Where to take the samples from, or None if this worker skips the step.
+        is_member: Whether this worker takes part in the step's exchange, which it may do without samples.
+        train: What to call instead of `Worker.step`, if the step may have any number of local batches.
+    """
+
+    step: int
+    batches: Batches | None
+    is_member: bool
+    train: Callable[[Batches], StepResult] | None = None
+
+
+class WorkSource:
+    """Hands out the steps of a job whose workers were all launched together.
+
+    For each step, call `get_work`, `finish_work` and, if its loss is finite, `commit`.
+
+    Args:
+        steps: The length of the job.
+        balancer: Adapts the shares to the speeds of the workers. Without one, they never change.
+
+    Attributes:
+        completed_steps: The number of committed steps, which is also the index of the next one.
+        waits_for_lost_workers: Whether a step cannot be finished once another worker is gone.
+        job_history: The losses and events of all nodes, if the job has workers outside of this launch.
+    """
+
+    waits_for_lost_workers = True
+    job_history: JobHistory | None = None
+
+    def __init__(
+        self, steps: int, worker: Worker, batches: Batches, rounds: Rounds, balancer: Balancer | None = None
+    ) -> None:
+        self._steps = steps
+        self._early_ending_worker = worker if isinstance(worker, EndsEarly) else None
+        self._batches = batches
+        self._rounds = rounds
+        self._balancer = balancer
+        self.completed_steps = 0
+
+    def start(self, first_step: int) -> None:
+        """Call once the checkpoint, if any, is loaded."""
+        self.completed_steps = first_step
+
+    def has_work(self) -> bool:
+        """Return whether the job has another step."""
+        return self.completed_steps < self._steps and not self.has_completed_schedule()
+
+    def has_completed_schedule(self) -> bool:
+        """Return whether the strategy ends the job early; see `EndsEarly`."""
+        worker = self._early_ending_worker
+        return worker is not None and worker.has_completed_schedule(self._steps)
+
+    def get_work(self) -> Work:
+        """Return this worker's part of the next step. This may change the members, and so communicate."""
+        step = self.completed_steps
+        if self._balancer is not None:
+            self._balancer.begin_step(step)
+            if self._balancer.stands_by:
+                return Work(step=step, batches=None, is_member=True)
+        trains = self._rounds.begin_step(step)
+        return Work(step=step, batches=self._batches if trains else None, is_member=self._rounds.is_member)
+
+    def finish_work(self) -> None:
+        """Call as soon as the weights are updated, since this measures the worker's speed."""
+        self._rounds.end_step()
+
+    def discard(self) -> None:
+        """Call instead of `commit` if the step has raised `RepeatStep`."""
+        return
+
+    def commit(self, work: Work) -> None:
+        """Advance `completed_steps` past `work`."""
+        self.completed_steps = work.step + 1
+
+    def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
+        """Return the metrics of the whole job, given those of the workers of this launch."""
+        return metrics
+
+    @property
+    def job_steps(self) -> int:
+        """The steps of the whole job so far, including any that this worker has not seen."""
+        return self.completed_steps
+
+    @property
+    def has_left(self) -> bool:
+        """Whether this worker is no longer part of the job, and must save and stop."""
+        return False
+
+    def raise_if_lost(self, *, is_saved: bool) -> None:
+        """Raise `RunError` if this worker has left the job because of a failure."""
+        return
+
+    def finish(self, finish_strategy: Callable[[], None]) -> None:
+        """End the job. `finish_strategy` runs the strategy's last exchange."""
+        finish_strategy()
+
+    def notes(self) -> list[str]:
+        """Return remarks for the user on who took part."""
+        balancer = self._balancer
+        if balancer is None or not balancer.num_changes:
+            return []
+        return [f"after {balancer.num_changes} change(s) of speed, {describe_batch_split(balancer.shares)}"]
+
+    def prepare_checkpoint(self) -> None:
+        """Bring absent workers up to date. All workers call this before they collect any state."""
+        self._rounds.prepare_checkpoint()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"batches": self._batches.state_dict(), "rounds": self._rounds.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any], checkpoint_manager: CheckpointManager) -> None:
+        """Restore the data position and the round. With another layout, the other workers' states are read too."""
+        if isinstance(self._batches, ShardedBatches):
+            self._batches.load_state_dict(state["batches"], checkpoint_manager.read_data_positions())
+        else:
+            self._batches.load_state_dict(state["batches"])
+        if checkpoint_manager.has_same_layout:
+            self._rounds.load_state_dict(state["rounds"])
+        else:
+            self._rounds.load_other_layout(checkpoint_manager.read_client_states())

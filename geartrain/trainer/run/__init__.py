@@ -1,0 +1,1 @@
+"""The options, setup and execution of one training run."""

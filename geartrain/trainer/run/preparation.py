@@ -1,0 +1,296 @@
+"""Turns a run and its options into a validated `Trainer`, and describes them for the result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields, is_dataclass, replace
+
+import psutil
+import torch
+
+from geartrain.checkpoint.files import CheckpointMetadata
+from geartrain.checkpoint.frozen import check_same_base, find_rebuilt_parameters, omitted_checksums
+from geartrain.checkpoint.manager import CheckpointConfig
+from geartrain.checkpoint.retention import Retention
+from geartrain.checkpoint.serialization import read_state
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.metric_names import is_lower_better
+from geartrain.common.options import Option
+from geartrain.common.units import format_memory
+from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
+from geartrain.core.recipe.description import describe_task
+from geartrain.core.results.forecast import Forecast
+from geartrain.core.results.run_result import RunCommand, RunSetup
+from geartrain.core.strategy import Strategy, check_batch_size
+from geartrain.core.task.definition import Task, data_sources, has_clients, plateau_mode
+from geartrain.core.task.large_model import initial_state_dict, min_replica_bytes, should_load_lazily
+from geartrain.core.task.model_cache import cache_models, cached_meta_model
+from geartrain.core.trace.run_files import to_jsonable
+from geartrain.core.trace.step_times import WARMUP_STEPS
+from geartrain.runtime.launch.launch import current_launch
+from geartrain.runtime.launch.watchdog.deadline import parse_timeout
+from geartrain.strategies.model_parallel.pipeline import Pipeline
+from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.trainer import Trainer
+from geartrain.trainer.run.arguments import format_task
+from geartrain.trainer.run.backend import Backend
+from geartrain.trainer.run.device import select_device
+from geartrain.trainer.run.options import RunOptions
+from geartrain.trainer.run.resume import CHECKPOINT_DIR
+from geartrain.trainer.run.run import BaseRun
+from geartrain.trainer.run.startup import Startup
+
+
+@dataclass(frozen=True)
+class PreparedRun:
+    """A run that is ready to start.
+
+    Attributes:
+        trainer: What every rank runs. Its strategy has all automatic options resolved.
+        notes: What the user should know about the choices made.
+        choice, forecast: See `Resolution`.
+    """
+
+    trainer: Trainer
+    notes: tuple[str, ...]
+    choice: dict[str, str]
+    forecast: Forecast | None
+
+
+def prepare_training(run: BaseRun, options: RunOptions, startup: Startup, backend: Backend) -> PreparedRun:
+    """`prepare` a run whose model is wanted."""
+    checkpoints = checkpoint_config(run, options, startup)
+    with cache_models():
+        prepared = prepare(run, options, startup, backend, checkpoints)
+    # The training losses of diverging replicas say little about the model that merges them.
+    replicas_diverge = prepared.trainer.strategy.effect in ("local", "gossip")
+    return replace(prepared, trainer=replace(prepared.trainer, evaluate_training_set=replicas_diverge))
+
+
+def prepare(
+    run: BaseRun,
+    options: RunOptions,
+    startup: Startup,
+    backend: Backend,
+    checkpoints: CheckpointConfig | None,
+) -> PreparedRun:
+    """Resolve the strategy and build the trainer. Raises `ConfigurationError` if they do not fit the task.
+
+    Args:
+        checkpoints: Where and when to save checkpoints, or None to save none.
+    """
+    check_batch_size(run.strategy, run.workers, run.batch)
+    if startup.checkpoint and startup.checkpoint.step > options.steps:
+        raise ConfigurationError(
+            "{} is before the last checkpoint, which is of step {}; give the total number of steps",
+            Option("steps", options.steps) if options.epochs is None else Option("epochs", options.epochs),
+            startup.checkpoint.step,
+        )
+    task = run.training_task()
+    if options.lr_scale is not None:
+        task = task.with_lr_scale(options.lr_scale)
+
+    if options.join is not None and not run.strategy.splits_model and run.strategy.name != "auto":  # it checks itself
+        _check_replica_fits(task, select_device(options.device, run.workers))
+    elastic = _elastic_config(task, options)
+    resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
+    strategy = resolution.strategy
+    if elastic is not None:
+        elastic = replace(elastic, standby_steps=resolution.standby_steps)
+    if checkpoints is not None:
+        checkpoints = replace(checkpoints, active_ranks=resolution.active_ranks, forecast=resolution.forecast)
+    if startup.checkpoint and startup.resumes_own_state and startup.checkpoint.active_ranks != resolution.active_ranks:
+        raise ConfigurationError(
+            "the checkpoint is on the disks of only those nodes that auto has chosen\n  resume it with {}",
+            Option("strategy", "auto"),
+        )
+    if checkpoints is not None and resolution.saves_speeds:
+        checkpoints = replace(checkpoints, worker_speeds=resolution.speeds)
+    if strategy.needs_dense_gradients:
+        reject_sparse_gradients(cached_meta_model(task), str(strategy))
+
+    mode = plateau_mode(task)
+    if mode is not None and not options.evaluate_every:
+        num_samples = task.num_train_samples()
+        if num_samples is None:
+            raise ConfigurationError(
+                "ReduceLROnPlateau needs {}, since a stream has no epochs", Option("evaluate_every")
+            )
+        if elastic is not None and task.local_data:
+            raise ConfigurationError(
+                "ReduceLROnPlateau needs {}, since a job with local data has no epochs", Option("evaluate_every")
+            )
+        options = replace(options, evaluate_every=max(1, num_samples // run.batch))
+
+    trainer = Trainer(
+        strategy=strategy,
+        task=task,
+        task_label=_checkpoint_label(run),
+        steps=options.steps,
+        batch=run.batch,
+        seed=options.seed,
+        evaluate=options.evaluate,
+        compile=options.compile,
+        checkpoints=checkpoints,
+        disks=startup.disks,
+        targets=options.targets,
+        plateau_mode=mode,
+        active_ranks=resolution.active_ranks,
+        stream_shards=None if resolution.active_ranks is None else run.workers,
+        worker_speeds=resolution.speeds,
+        measures_speeds=resolution.measures_speeds,
+        adapts_shares=resolution.adapts_shares,
+        create_adapter=resolution.create_adapter,
+        num_clients=0 if startup.checkpoint is None else _saved_clients(startup.checkpoint, task),
+        elastic=elastic,
+    )
+    trainer.check(trainer.num_active_workers(run.workers), options.seed)
+    if trainer.checkpoints is not None:
+        # It builds whole models, for which a machine may have no room in each of its processes.
+        rebuilt = current_launch(run.engine).on_rank_zero(lambda: _rebuilt_parameters(task, strategy, options, startup))
+        trainer = replace(trainer, checkpoints=replace(trainer.checkpoints, rebuilt=rebuilt))
+
+    notes = list(task.notes)
+    if options.join is not None:
+        notes.append("workers, waiting time and traffic cover this node only")
+    notes += resolution.notes
+    if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
+        notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
+    return PreparedRun(trainer, tuple(notes), resolution.choice, resolution.forecast)
+
+
+def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
+    """Return the number of clients in a checkpoint, if the task has one for each worker. Otherwise return 0."""
+    source = data_sources(task).get("train_data")
+    if source is None or not source.has_clients or source.num_clients is not None:
+        return 0
+    return int(read_state(start.state_folder(0))["batches"].get("clients", 0))
+
+
+def _check_replica_fits(task: Task, device: str) -> None:
+    """Raise `ConfigurationError` if the weights alone exceed the memory of this elastic node, before loading them."""
+    available = psutil.virtual_memory().total
+    if device == "cuda":
+        available = torch.cuda.get_device_properties(torch.device(device)).total_memory
+    required = min_replica_bytes(task)
+    if required > available:
+        raise ConfigurationError(
+            "the model does not fit on this node, and every node of an elastic job holds all of it: its weights take "
+            "{}, and the device has {}\n"
+            "  store frozen weights in fewer bits, as with frozen_dtype=nf4, or start the nodes with torchrun and {}",
+            format_memory(required),
+            format_memory(available),
+            Option("strategy", "pipeline"),
+        )
+
+
+def _elastic_config(task: Task, options: RunOptions) -> ElasticConfig | None:
+    """Return how to join the elastic job, if there is one."""
+    if options.join is None:
+        return None
+    # It builds the whole model, for which a machine may have no room in each of its processes.
+    recipe = current_launch().on_rank_zero(lambda: describe_task(task, seed=options.seed, steps=options.steps))
+    return ElasticConfig(
+        invite=str(options.join), timeout=parse_timeout(options.timeout), micro_batch=options.micro_batch, recipe=recipe
+    )
+
+
+def _checkpoint_label(run: BaseRun) -> str:
+    """Return what must not change on resume. The optimizer's own state shows a new learning rate, which may."""
+    if run.task is None:
+        return run.subject
+    return format_task(run.task, hyperparameters=False)
+
+
+def checkpoint_config(run: BaseRun, options: RunOptions, startup: Startup) -> CheckpointConfig | None:
+    """Return the checkpoints that `options` ask for, and one of the last step. None if the run has no folder."""
+    if options.out is None:
+        return None
+    return CheckpointConfig(
+        folder=options.out / CHECKPOINT_DIR,
+        every=options.checkpoint_steps,
+        every_seconds=options.checkpoint_seconds,
+        on_preemption=bool(options.checkpoint_every),
+        on_request=any(callback.steers for callback in options.callbacks),
+        last_step=options.steps,
+        resume=startup.checkpoint.path if startup.checkpoint else None,
+        resumes_own_state=startup.resumes_own_state,
+        retention=checkpoint_retention(run, options),
+        background=options.background_checkpoints,
+    )
+
+
+def checkpoint_retention(run: BaseRun, options: RunOptions) -> Retention:
+    """Return which checkpoints `options` keep."""
+    return Retention(
+        last=options.keep_checkpoints,
+        best_metric=options.keep_best,
+        lower_is_better=is_lower_better(options.keep_best or "", run.training_task().lower_is_better),
+    )
+
+
+def _rebuilt_parameters(task: Task, strategy: Strategy, options: RunOptions, startup: Startup) -> dict[str, str]:
+    """Return checksums of the frozen parameters not to save. Raises `ConfigurationError` on resuming with others."""
+    rebuilt = {}
+    meta_model = cached_meta_model(task)
+    lazy = strategy.splits_model and should_load_lazily(task, meta_model)
+    # A partial checkpoint lists only this node's parameters. Each stage compares its own when it loads them.
+    if startup.checkpoint and not startup.checkpoint.is_partial:
+        from geartrain.checkpoint.dcp import read_state_dict_structure  # slow to import
+
+        rebuilt = omitted_checksums(read_state_dict_structure(startup.checkpoint.path)["model"])
+        if rebuilt:
+            check_same_base(initial_state_dict(task, options.seed, lazy=lazy), rebuilt, startup.checkpoint.path)
+    if not rebuilt and not all(parameter.requires_grad for parameter in meta_model.parameters()):
+        rebuilt = find_rebuilt_parameters(task, options.seed, lazy=lazy)
+    return rebuilt
+
+
+# --- the parts of the result that need no training ---
+
+
+def describe_run(run: BaseRun, options: RunOptions, backend: Backend, command: RunCommand) -> RunSetup:
+    """Return everything that determines the run's result, in the form in which it is saved."""
+    task = run.training_task()
+    strategy = run.strategy
+    strategy_fields: dict[str, object] = {}
+    if is_dataclass(strategy):
+        strategy_fields = {field.name: getattr(strategy, field.name) for field in fields(strategy)}
+    if strategy.framework is not None:
+        strategy_fields["framework"] = str(strategy.framework)
+    location = backend.describe()
+    config = {
+        "strategy_fields": strategy_fields,
+        **location.config,
+        "services": [service.name for service in strategy.roles(run.workers).services],
+        "evaluate_every": options.evaluate_every,
+        "count_evaluation": options.count_evaluation,
+        "checkpoint_every": options.checkpoint_every,
+        "keep_model": options.keep_model,
+    }
+    if options.simulates_on_gpu(run):
+        config["device"] = options.device
+    return RunSetup(
+        command=command,
+        strategy=str(strategy),
+        engine=run.engine,
+        cluster=location.cluster,
+        workers=run.workers,
+        batch=run.batch,
+        task=task.name,
+        subject=run.subject,
+        samples_per_step=strategy.samples_per_step(task, run.batch),
+        max_steps=options.steps,
+        seed=options.seed,
+        seed_varies=options.seed_varies,
+        lr_scale=options.lr_scale,
+        effect=strategy.effect,
+        steps_per_period=strategy.steps_per_period,
+        warmup_steps=WARMUP_STEPS,
+        target_loss=options.target_loss,
+        target_metric=options.target_metric,
+        lower_is_better=tuple(sorted(task.lower_is_better)),
+        injects_faults=location.injects_faults,
+        is_own_baseline=task.kind is not None and task.kind.exclusive,
+        has_clients=has_clients(task),
+        config=to_jsonable(config),
+    )

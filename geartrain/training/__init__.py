@@ -1,1 +1,0 @@
-"""The core interfaces (`Context`, `Strategy`, `Worker`, `Service`, `Task`) and the training loop."""

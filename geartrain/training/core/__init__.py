@@ -1,1 +1,0 @@
-"""The interfaces between tasks, strategies and engines."""

@@ -1,1 +1,0 @@
-"""Running a strategy inside the user's own training loop."""

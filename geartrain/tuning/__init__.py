@@ -1,1 +1,0 @@
-"""Compares strategies and chooses among them: `compare`, the search, `auto` and the layout search."""

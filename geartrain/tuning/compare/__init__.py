@@ -1,1 +1,0 @@
-"""Run several training strategies and compare them by their results."""

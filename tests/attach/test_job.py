@@ -1,0 +1,219 @@
+"""A script that gets its data from the job trains as it does in a single process. Fixed clusters."""
+
+import copy
+import math
+from collections import Counter
+from functools import partial
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+import geartrain as gt
+from geartrain.attach.attach import work_split
+from geartrain.common.errors import GeartrainError
+from geartrain.core.shares import share_ranges
+from tests.trainer.example_loops import (
+    DATASET,
+    INPUTS,
+    SCRIPTS,
+    Unattached,
+    epoch_loop,
+    flat_weights,
+    gan,
+    make_model,
+    summed_loop,
+)
+from tests.trainer.loops import run
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_ddp_equals_the_unmodified_script(name, workers):
+    expected = SCRIPTS[name](Unattached)
+    for result in run(lambda ctx: SCRIPTS[name](partial(gt.attach, "ddp")), workers):
+        torch.testing.assert_close(result, expected)
+
+
+@pytest.mark.parametrize("strategy", ["diloco:period=4", "diloco:period=4,delay=2", "ddp:codec=bf16"])
+@pytest.mark.parametrize("script", [epoch_loop, gan])
+def test_workers_with_two_optimizers_end_with_one_model(script, strategy):
+    first, second = run(lambda ctx: script(partial(gt.attach, strategy)))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+
+
+@pytest.mark.extended
+def test_under_auto_the_faster_worker_takes_more():
+    def main(ctx):
+        sizes = []
+
+        def on_batch(job, rows):
+            sizes.append(len(rows))
+            ctx.clock.sleep(len(rows) * (1 + 2 * ctx.rank))
+
+        return epoch_loop(partial(gt.attach, "auto"), on_batch), sizes[-2]
+
+    (result, fast), (_, slow) = run(main)
+    assert (fast, slow) == (9, 3)
+    torch.testing.assert_close(result, epoch_loop(Unattached))
+
+
+@given(
+    sizes=st.lists(st.integers(1, 9), min_size=1, max_size=4),
+    nodes=st.lists(st.tuples(st.integers(1, 9), st.integers(1, 3)), min_size=1, max_size=4),
+    split=st.sampled_from(
+        [work_split.split_each_batch, work_split.split_between_batches, partial(work_split.split_with_limit, limit=2)]
+    ),
+)
+def test_each_sample_has_the_weight_that_it_has_in_one_process(sizes, nodes, split):
+    batches = share_ranges(sizes)
+    ranges = share_ranges([share for share, _ in nodes])
+    weights = Counter()
+    for rows, (_, num_workers) in zip(ranges, nodes, strict=True):
+        counts = set()
+        for worker in range(num_workers):
+            share = work_split.BatchShare(
+                start=rows.start, stop=rows.stop, batch=ranges[-1].stop, worker=worker, num_workers=num_workers
+            )
+            microbatches = split(batches, share)
+            counts.add(len(microbatches))
+            for microbatch in microbatches:
+                weights.update(dict.fromkeys(microbatch.samples, microbatch.weight / len(microbatch.samples)))
+        assert len(counts) == 1
+    assert all(math.isclose(weights[row], 1 / len(batch) / len(batches)) for batch in batches for row in batch)
+
+
+def start(strategy="ddp"):
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+    return model, optimizer, gt.attach(strategy, model, optimizer)
+
+
+def take_step(model, optimizer, rows):
+    optimizer.zero_grad()
+    model(INPUTS[rows]).square().mean().backward()
+    optimizer.step()
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("stop", [4, 6])
+def test_a_checkpoint_has_the_position_in_the_data(workers, stop):
+    def main(ctx, saved=None):
+        model, optimizer, job = parts = start("diloco:period=3")
+        loader = job.shard(DataLoader(DATASET, 16, shuffle=True))
+        checkpoint = None
+        if saved:
+            torch.manual_seed(1)
+            for part, state in zip(parts, saved[ctx.rank][1], strict=True):
+                part.load_state_dict(state)
+        for _ in job.epochs(3):
+            for (rows,) in loader:
+                take_step(model, optimizer, rows)
+                if job.step == stop:
+                    checkpoint = copy.deepcopy([part.state_dict() for part in parts])
+        job.finish()
+        return flat_weights(model), checkpoint, job.step
+
+    whole = run(main, workers)
+    resumed = run(partial(main, saved=whole), workers)
+    assert torch.equal(resumed[0][0], whole[0][0]) and resumed[0][2] == 12
+
+
+def test_peeking_uses_no_step_and_a_break_starts_a_new_epoch():
+    def main(ctx):
+        model, optimizer, job = start()
+        loader = job.shard(DataLoader(DATASET, 2))
+        next(iter(loader))
+        seen = []
+        for _ in range(2):
+            for (rows,) in loader:
+                take_step(model, optimizer, rows)
+                seen += rows.tolist()
+                if job.step % 2 == 0:
+                    break
+        mean = job.mean(ctx.rank)
+        job.finish()
+        return seen, mean, torch.rand(()).item()
+
+    first, second = run(main)
+    assert first[:2] == ([0, 2, 0, 2], 0.5) and second[:2] == ([1, 3, 1, 3], 0.5)
+    assert first[2] != second[2]  # although the script has seeded both alike
+
+
+def test_local_data_counts_by_its_size():
+    def main(ctx):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        with gt.attach("ddp", model, optimizer) as job:
+            for values in job.shard(DataLoader(torch.ones(10) if ctx.rank else torch.zeros(70), 10), local=True):
+                optimizer.zero_grad()
+                (model.bias - values).square().mean().backward()
+                optimizer.step()
+        return model.bias.item(), job.step
+
+    assert run(main)[0] == pytest.approx((0.125, 8))
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("strategy", ["ddp", "local_sgd:period=1"])
+def test_a_summed_loss_with_unequal_shares_equals_the_unmodified_script(strategy, accumulate):
+    def main(ctx):
+        return summed_loop(partial(gt.attach, strategy), accumulate=accumulate, max_share=[3, 9][ctx.rank])
+
+    for result in run(main):
+        torch.testing.assert_close(result, summed_loop(Unattached, accumulate=accumulate))
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_local_updates_treat_a_sum_as_the_mean_times_the_global_batch_size(local):
+    def main(ctx, reduction):
+        model, optimizer, job = start("local_sgd:period=3")
+        loader = DataLoader(INPUTS[:35] if local and ctx.rank else INPUTS[:56], 7)
+        for inputs in job.shard(loader, local=local, loss_reduction=reduction):
+            losses = model(inputs).square().mean(1) / 10
+            loss = losses.sum() if reduction == "sum" else 7 * losses.mean()
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+        job.finish()
+        return flat_weights(model)
+
+    torch.testing.assert_close(run(partial(main, reduction="sum")), run(partial(main, reduction="mean")))
+
+
+def test_an_optimizer_that_is_not_attached_is_an_error():
+    def main(ctx):
+        model = nn.Linear(4, 1)
+        with gt.attach("diloco", model, torch.optim.SGD([model.weight])):
+            take_step(model, torch.optim.SGD([model.bias]), [0])
+
+    with pytest.raises(GeartrainError, match="without being attached"):
+        run(main)
+
+
+@pytest.mark.parametrize(
+    ("misuse", "message"),
+    [
+        (lambda job: job.shard(DataLoader(DATASET, sampler=DistributedSampler(DATASET, 2, 0))), "twice"),
+        (lambda job: job.shard([1, 2]), "job.steps"),
+        (lambda job: job.shard(DataLoader(DATASET, 8), max_share=3), "only 6"),
+        (lambda job: list(job.shard(DataLoader(DATASET, 8))), "num_microbatches"),
+        (lambda job: list(job.shard(DataLoader(DATASET, sampler=[job.ctx.rank]))), "different batches"),
+        (lambda job: job.epochs(1), "job.shard"),
+        (lambda job: job.shard(DataLoader(DATASET, 8), loss_reduction="none"), "got 'none'"),
+        (lambda job: job.steps(1, loss_reduction="sum"), "batch_size"),
+        (
+            lambda job: [job.set_loss_denominator(3) for _ in job.steps(1, batch_size=4, loss_reduction="sum")],
+            "no denominator",
+        ),
+    ],
+)
+def test_data_that_cannot_be_divided_is_refused(misuse, message):
+    def main(ctx):
+        with start()[2] as job, pytest.raises(GeartrainError, match=message):
+            misuse(job)
+
+    run(main)

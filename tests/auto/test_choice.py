@@ -1,0 +1,97 @@
+"""What `auto` chooses for a job, without training it."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from tests.tuning.auto import jobs
+from torch import nn
+
+import geartrain as gt
+from benchmarks.common.tasks import cpu_cluster
+from geartrain.auto.choice import choose, parse_choice
+from geartrain.auto.job import AutoJob
+from geartrain.common.errors import InsufficientMemoryError, StrategyError
+from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.compute.models import DEFAULT_COMPUTE
+from geartrain.simulator.models.workloads import get_workload
+from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, mlp, with_memory
+
+
+def job_of(*args, **options):
+    return jobs.job_of(*args, keeps_all_nodes=True, allows_splitting=False, **options)
+
+
+def with_batch_norm():
+    return nn.Sequential(nn.BatchNorm1d(64), mlp())
+
+
+def with_frozen_layer():
+    return nn.Sequential(nn.Linear(64, 64).requires_grad_(False), mlp())
+
+
+def test_the_link_decides():
+    assert choose(job_of(FAST)).strategy == gt.DDP()
+    assert choose(job_of(SLOW)).strategy.effect == "local"
+    assert choose(job_of(SLOW, exact=True)).strategy.effect == "exact"
+
+
+@pytest.mark.parametrize(
+    ("task_options", "options"),
+    [
+        ({}, {"steps": 10}),
+        ({"partition": "sorted"}, {}),
+        ({"model": with_frozen_layer, "after_step": lambda model, step: None}, {}),
+        ({"model": with_batch_norm, "sync_batch_norm": True}, {}),
+    ],
+)
+def test_some_jobs_exchange_in_every_step(task_options, options):
+    assert choose(job_of(SLOW, make_task(**task_options), **options)).strategy.effect == "lossy"
+
+
+def test_a_sparse_table_costs_only_its_touched_rows():
+    def model():
+        return nn.Sequential(nn.Embedding(100_000, 64, sparse=True), nn.Flatten(), nn.Linear(64, 4))
+
+    choice = choose(job_of(SLOW, make_task(model, torch.arange(512).view(512, 1)), batch=8))
+    assert isinstance(choice.strategy, gt.DDP) and not choice.strategy.needs_dense_gradients
+    assert choice.step_time < 1  # the whole table would take 200 s
+
+
+def test_shares_follow_the_speeds_unless_they_would_change_the_result_or_the_user_has_decided():
+    first, second = choose(job_of(UNEQUAL)).speeds
+    assert first / second == pytest.approx(3)
+    for job in (
+        job_of(FAST),
+        job_of(UNEQUAL.model_copy(update={"batch_split": "equal"})),
+        job_of(UNEQUAL, make_task(with_batch_norm), exact=True),
+        job_of(UNEQUAL, make_task(with_batch_norm), batch=4),
+        job_of(UNEQUAL, make_task(partition="sorted")),
+    ):
+        assert choose(job).speeds is None
+
+
+@pytest.mark.extended
+def test_a_model_that_does_not_fit_is_split():
+    def chosen(memory, **options):
+        cluster = with_memory(cpu_cluster(4, "100 Mbit/s", "1 ms"), memory)
+        job = AutoJob(
+            workload=get_workload("alexnet"), placement=Placement(cluster, 8), batch=8, compute_model=DEFAULT_COMPUTE
+        )
+        strategy = choose(replace(job, keeps_all_nodes=True, **options)).strategy
+        assert parse_choice(str(strategy)) == strategy
+        return strategy
+
+    # The weights, their gradients and their momentum take 700 MiB.
+    assert chosen("4 GiB", allows_splitting=False).name in ("ddp", "local_sgd")
+    assert chosen("690 MiB", exact=True).splits_model
+    is_elastic = chosen("690 MiB", is_elastic=True)
+    assert is_elastic.dp_shard == 4 and is_elastic.supports_elastic
+    with pytest.raises(InsufficientMemoryError):
+        chosen("50 MiB")
+
+
+@pytest.mark.parametrize("text", ["mine.py:Mine", "ddp:codec=os:Codec", "ddp:codec=mine.py:Codec", "x.toml", None])
+def test_an_earlier_choice_cannot_name_code(text):
+    with pytest.raises(StrategyError, match="cannot continue"):
+        parse_choice(text)

@@ -1,0 +1,145 @@
+"""`auto` in `train`, `compare` and `predict`, and the hint of `ddp`."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+import geartrain as gt
+from geartrain.auto import rule
+from geartrain.auto import run_choice as auto_choice
+from geartrain.auto.choice import choose
+from geartrain.auto.hardware import Hardware
+from geartrain.common.errors import StrategyError
+from geartrain.compare.conformance.preflight import PreflightCheck
+from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
+from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, with_memory
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture(autouse=True)
+def no_trial(monkeypatch):
+    monkeypatch.setattr(PreflightCheck, "findings", lambda self: [])
+
+
+def train(strategy, cluster, steps=16, task=None, **options):
+    options = {"engine": "simulated", "workers": 2, "batch": 256, **options}
+    return gt.train(task or make_task(), strategy=strategy, cluster=cluster, steps=steps, **options)
+
+
+def weights(result):
+    return nn.utils.parameters_to_vector(result.model.parameters())
+
+
+def test_a_resumed_run_keeps_the_choice_on_other_links(tmp_path):
+    task = make_task(partition="sorted")  # so that all nodes train
+    first = train("auto", SLOW, task=task, out=tmp_path)
+    assert first.setup.effect != "exact"
+    resumed = train("auto", FAST, steps=18, task=task, out=tmp_path, resume=True)
+    assert resumed.chosen == first.chosen
+    assert (resumed.forecast.step_time, resumed.forecast.steps) == (first.forecast.step_time, 18)
+    assert f"{rule.loss_increase_range(resumed.forecast.loss_increase)[1]:.1%}" in resumed.choice["Quality"]
+    assert torch.equal(weights(resumed), weights(train(first.chosen, FAST, steps=18, task=task)))
+    with pytest.raises(StrategyError, match="exact"):
+        train("auto:exact=true", FAST, steps=20, task=task, out=tmp_path, resume=True)
+
+
+def test_unequal_hosts_get_shares_which_a_resumed_run_keeps(tmp_path):
+    result = train("auto", UNEQUAL, steps=3, out=tmp_path)
+    plain = train("ddp", UNEQUAL, steps=3)
+    assert result.choice["Batch"] == "192 and 64 samples"
+    assert result.timing.step_time < 0.7 * plain.timing.step_time
+    torch.testing.assert_close(weights(result), weights(plain))
+    assert not any("auto" in note for note in plain.notes)  # it waits for a host, not for a link
+    assert any("192 + 64" in note for note in train("auto", FAST, steps=4, out=tmp_path, resume=True).notes)
+
+
+def test_a_model_that_does_not_fit_is_trained_in_shards():
+    def deep_mlp():
+        layers = [nn.Sequential(nn.Tanh(), nn.Linear(512, 512)) for _ in range(8)]
+        return nn.Sequential(nn.Linear(64, 512), *layers, nn.Linear(512, 4))
+
+    options = {"steps": 2, "task": make_task(deep_mlp), "workers": 4, "batch": 16}
+    result = train("auto", with_memory(FAST, "18 MiB"), **options)
+    assert result.chosen.startswith("fsdp")
+    torch.testing.assert_close(weights(result), weights(train("ddp", FAST, **options)))
+
+
+def test_a_task_without_a_trace_is_timed(monkeypatch):
+    monkeypatch.setattr("geartrain.simulator.runs.backend.task_workload_if_traceable", lambda task: None)
+    assert train("auto", UNEQUAL, steps=2).choice["Batch"] == "192 and 64 samples"
+    assert train("auto", SLOW, steps=2).chosen == "single"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "latency", "steps", "standby_steps"),
+    [(20.0, 0.0, 10_000, range(1)), (1.1, 2.0, 10_000, range(100, 1000)), (1.1, 2.0, 100, [100])],
+)
+def test_the_first_measurement_leaves_no_elastic_node_out_for_long(seconds, latency, steps, standby_steps):
+    task = make_task()
+    request = SimpleNamespace(
+        run=gt.Run(task=task, engine="real", workers=1, batch=64),
+        task=task,
+        options=SimpleNamespace(given_steps=None, steps=steps),
+        elastic=object(),
+        workload=None,
+        compute_model=None,
+    )
+    hardware = Hardware(
+        nodes=(0, 1),
+        node_names=("desk", "laptop"),
+        step_times=(1.0, seconds),
+        samples=32,
+        memory=2**32,
+        has_gpus=False,
+        links=(MeasuredLink(latency, 1e9),) * 2,
+        is_elastic=True,
+        own_rank=1,
+    )
+    chooser = auto_choice._Chooser(gt.Auto(exact=True), request)
+    job = chooser._job_on(hardware)
+    choice = chooser._with_standby_nodes(job, choose(job), hardware)
+    assert choice.standby_steps in standby_steps
+    assert choice.forecast.single_machine == "desk"
+
+
+def test_ddp_hints_once_in_train_and_never_in_compare():
+    assert sum("auto" in note for note in train("ddp", SLOW).notes) == 1
+
+    options = {"task": make_task(), "strategies": "ddp,auto", "cluster": SLOW, "workers": 2, "steps": 16, "jobs": 1}
+    plain, automatic = gt.compare(**options).results
+    assert not any("auto" in note for note in plain.notes)
+    assert automatic.setup.strategy == "auto" and automatic.chosen == "single"
+    assert automatic.timing.step_time < plain.timing.step_time / 3
+    assert abs(automatic.timing.analytical_model_error) < 0.1
+
+
+def test_a_prediction_is_that_of_the_choice():
+    def predict(strategy, cluster, workers=2, **options):
+        return gt.Run(
+            workload="alexnet", cluster=cluster, strategy=strategy, workers=workers, batch=64, **options
+        ).predict()
+
+    automatic = predict("auto", SLOW)
+    (chosen,) = [note.removeprefix("auto chose ") for note in automatic.notes if note.startswith("auto chose")]
+    assert automatic.step_time == predict(chosen, SLOW, workers=automatic.choice.forecast.workers).step_time
+    assert predict("auto", UNEQUAL).step_time == predict("ddp", UNEQUAL, batch_split="speed").step_time
+
+
+@pytest.mark.slow
+@pytest.mark.multi
+def test_real_processes_measure_unless_the_run_is_short(monkeypatch):
+    options = {"engine": "real", "steps": 10, "task": "digits", "batch": 32}
+    assert "Measured" not in train("auto", "local", **options).choice
+    monkeypatch.setattr(auto_choice, "_MIN_SECONDS_TO_MEASURE", 0)
+    assert "Measured" in train("auto", "local", **options).choice
+
+
+@pytest.mark.slow
+@pytest.mark.emu
+def test_an_emulated_run_chooses_for_its_links():
+    result = train("auto", SLOW, engine="emulated", task="digits", batch=32)
+    assert "Measured" in result.choice
+    assert result.chosen == "single"

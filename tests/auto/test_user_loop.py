@@ -1,0 +1,75 @@
+"""`auto` in a user's loop, on simulated workers that sleep in place of computing."""
+
+import copy
+
+import pytest
+import torch
+
+import geartrain as gt
+from geartrain.auto.hint import describe_gain
+from geartrain.core.exchange_timer import ExchangeTimer, StepSplit
+from geartrain.core.task.rng import fork_rng
+from geartrain.simulator.simulated.engine import SimulatedEngine
+from tests.auto.jobs import FAST, SLOW, mlp
+
+
+def train(strategy, cluster, steps, saved=None, seconds=(0.01, 0.01)):
+    """Return each worker's final weights, its choice, and a checkpoint from before the last two steps."""
+
+    def main(ctx):
+        with fork_rng(0):
+            model = mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        with gt.attach(strategy, model, optimizer, ctx) as job:
+            parts = (model, optimizer, job)
+            if saved:
+                for part, state in zip(parts, saved[ctx.rank][2], strict=True):
+                    part.load_state_dict(copy.deepcopy(state))
+            for step in steps:
+                if step == steps[-2]:
+                    checkpoint = copy.deepcopy([part.state_dict() for part in parts])
+                ctx.clock.sleep(seconds[ctx.rank])
+                inputs = torch.randn(8, 64, generator=torch.Generator().manual_seed(10 * step + ctx.rank))
+                optimizer.zero_grad()
+                model(inputs).square().mean().backward()
+                optimizer.step()
+            chosen = getattr(job.step_hooks, "chosen", None)
+        return torch.nn.utils.parameters_to_vector(model.parameters()), chosen, checkpoint
+
+    return SimulatedEngine().run(main, cluster, workers=2).results
+
+
+def test_on_a_fast_link_the_weights_are_those_of_ddp(caplog):
+    found = train(gt.Auto(), FAST, range(6), seconds=(0.01, 0.03))
+    assert torch.equal(found[0][0], train(gt.DDP(), FAST, range(6))[0][0])
+    assert caplog.text.count("`job.shard`") == 1  # the nodes are unequal
+
+
+def test_on_a_slow_link_all_choose_alike_and_a_resumed_loop_keeps_that(caplog):
+    first, second = train(gt.Auto(), SLOW, range(8))
+    assert first[1] == second[1] and first[1].effect == "local"
+    assert torch.equal(first[0], second[0])
+    assert caplog.text.count("Chose") == 1 and "`job.shard`" not in caplog.text
+
+    resumed, _ = train(gt.Auto(), FAST, range(6, 8), saved=(first, second))
+    assert resumed[1] == first[1]
+    assert torch.equal(resumed[0], first[0])
+
+
+@pytest.mark.parametrize(("wait", "num_hints"), [(0.5, 0), (2.0, 1)])
+def test_the_timer_hints_once_if_most_of_a_step_is_waiting(wait, num_hints):
+    splits = []
+
+    def main(ctx):
+        timer = ExchangeTimer(ctx, splits.append, patience=20)
+        for _ in range(30):
+            ctx.clock.sleep(1.0)
+            timer.time_wait(lambda: ctx.clock.sleep(wait))
+
+    SimulatedEngine().run(main, FAST, workers=1)
+    assert splits == [StepSplit(compute=1.0, communication=wait, on_gpu=False)] * num_hints
+
+
+def test_the_hint_needs_a_step_that_is_mostly_communication():
+    assert describe_gain(mlp(), StepSplit(compute=1.0, communication=0.9, on_gpu=False), 2) is None
+    assert "75%" in describe_gain(mlp(), StepSplit(compute=1.0, communication=3.0, on_gpu=True), 2)

@@ -1,0 +1,51 @@
+"""Which losses depend on how a batch is divided."""
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from geartrain.core.task.splitting import has_coupled_loss, may_communicate
+from tests.trainer.shared_job import contrastive_loss, make_task, mean_loss, token_loss
+
+
+def uncounted_token_loss(model, indices):
+    return token_loss(model, indices)[0]
+
+
+def noisy_loss(model, indices):
+    return (model(indices) - torch.randn(len(indices), 4)).square().mean()
+
+
+def logging_loss(model, indices):
+    loss = mean_loss(model, indices)
+    if dist.is_initialized() and dist.get_world_size() > 1:
+        dist.all_reduce(loss.detach().clone())
+    return loss
+
+
+@pytest.mark.parametrize(
+    "loss", [mean_loss, token_loss, uncounted_token_loss, noisy_loss, contrastive_loss, logging_loss]
+)
+def test_losses_are_classified(loss):
+    task = make_task(loss)
+    model = task.build_model(0)
+    assert has_coupled_loss(task, model) == (loss is contrastive_loss)
+    assert may_communicate(task, model) == (loss is logging_loss)
+
+
+@pytest.mark.parametrize(("loss", "expected_sizes"), [(mean_loss, [2, 4]), (contrastive_loss, [2, 4, 2])])
+def test_only_a_loss_that_seems_coupled_is_tested_for_randomness(loss, expected_sizes):
+    sizes = []
+
+    def counted_loss(model, indices):
+        sizes.append(len(indices))
+        return loss(model, indices)
+
+    task = make_task(counted_loss)
+    has_coupled_loss(task, task.build_model(0))
+    assert sizes == expected_sizes
+
+
+def test_declaration_replaces_the_test():
+    task = make_task(contrastive_loss, coupled_loss=False)
+    assert not has_coupled_loss(task, task.build_model(0))

@@ -1,0 +1,82 @@
+"""The division of a batch among members, and the measurement of their speeds."""
+
+import itertools
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from geartrain.core.shares import Capacity, SpeedMeter, divide, share_ranges
+
+SPEEDS = st.floats(0.01, 100)
+CAPACITIES = st.builds(Capacity, speed=st.none() | SPEEDS, minimum=st.integers(1, 8))
+
+
+def step_seconds(shares, speeds):
+    return max(share / speed for share, speed in zip(shares, speeds, strict=True))
+
+
+@given(st.integers(8, 200), st.lists(CAPACITIES, min_size=1, max_size=6), st.integers(1, 8))
+def test_shares_cover_the_batch_in_whole_microbatches(batch, capacities, unit):
+    ranges = share_ranges(divide(batch, capacities, unit=unit))
+    assert list(itertools.chain(*ranges)) == list(range(batch))
+    for positions, capacity in zip(ranges, capacities, strict=True):
+        if positions:
+            assert positions.start % unit == 0
+            assert len(positions) >= capacity.minimum
+
+
+@given(st.integers(1, 9), st.lists(SPEEDS, min_size=1, max_size=3))
+def test_no_other_division_is_faster(batch, speeds):
+    divisions = [each for each in itertools.product(range(batch + 1), repeat=len(speeds)) if sum(each) == batch]
+    best = min(step_seconds(each, speeds) for each in divisions)
+    shares = divide(batch, [Capacity(speed=speed) for speed in speeds])
+    assert step_seconds(shares, speeds) == pytest.approx(best)
+
+
+def test_maximum_moves_samples_to_others_or_leaves_a_shortfall():
+    assert divide(20, [Capacity(speed=9, maximum=8), Capacity(speed=1)]) == [8, 12]
+    assert divide(20, [Capacity(speed=9, maximum=8), Capacity(speed=1, maximum=4)]) == [8, 4]
+
+
+def test_local_data_counts_by_size_and_not_by_speed():
+    assert divide(16, [Capacity(speed=1, local_samples=1400), Capacity(speed=9, local_samples=200)]) == [14, 2]
+    assert divide(16, [Capacity(local_samples=10_000), Capacity(local_samples=5)]) == [15, 1]
+
+
+def test_shares_ignore_noise_and_follow_a_change():
+    assert divide(200, [Capacity(speed=102), Capacity(speed=98)], previous=[100, 100]) == [100, 100]
+    assert divide(200, [Capacity(speed=120), Capacity(speed=80)], previous=[100, 100]) == [120, 80]
+
+
+def test_meter_ignores_the_warm_up_and_one_pause():
+    meter = SpeedMeter()
+    meter.add(10, 60.0)
+    assert meter.speed is None
+    for seconds in (1.0, 1.0, 30.0, 1.0):
+        meter.add(10, seconds)
+    assert meter.speed == 10
+    for _ in range(5):
+        meter.add(10, 2.0)
+    assert meter.speed == 5
+
+
+@pytest.mark.parametrize("slow_speed", [0.1, 0.5, 0.9])
+def test_standby_costs_little_and_ends_when_the_member_recovers(slow_speed):
+    meters = [SpeedMeter(), SpeedMeter()]
+
+    def run(speeds, steps, shares):
+        seconds = 0.0
+        for _ in range(steps):
+            shares = divide(16, [Capacity(speed=meter.speed) for meter in meters], previous=shares)
+            for meter, share, speed in zip(meters, shares, speeds, strict=True):
+                meter.add(share, share / speed)
+            seconds += step_seconds(shares, speeds)
+        return shares, seconds
+
+    shares, _ = run([16, slow_speed], 3, None)
+    assert shares == [16, 0]
+    shares, seconds = run([16, slow_speed], 1000, shares)
+    assert seconds < 1030
+    shares, _ = run([16, 16], 600, shares)
+    assert shares == [8, 8]

@@ -1,0 +1,122 @@
+"""Which node is evicted, repaired or muted, given the reports of a round."""
+
+import math
+
+import pytest
+import torch
+
+from geartrain.attach.learning_rates import LearningRateLog
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Report, State
+from geartrain.elastic import replica_summary
+from geartrain.elastic.review import repair_drift
+from geartrain.elastic.rules import review_round
+from geartrain.elastic.workers import merge_reports
+
+WEIGHTS, NOISE = torch.randn(2, 5000, generator=torch.Generator().manual_seed(0))
+
+
+def job_of(names):
+    members = tuple(Member(id=name, name=name) for name in names)
+    spec = JobSpec(strategy="ddp")
+    return JobRecord(job_id="j", spec=spec, round_id="r", origin="s", state=State(id="s"), members=members)
+
+
+def report_of(weights, round_id="r"):
+    report = Report(update_norm=1.0, replica=replica_summary.summarize_replica([weights], round_id, 1))
+    return Report.model_validate_json(report.encode())
+
+
+def events_of(record):
+    return [f"{event.name} {event.kind}" for event in record.events]
+
+
+@pytest.mark.parametrize(
+    ("distances", "expected"),
+    [
+        ([0, 2e-7], []),
+        ([0, 1e-3], ["b repaired"]),
+        ([1e-3, 0, 0], ["a repaired"]),
+        ([0, 0.1], ["b evicted"]),
+        ([0.1, 0, 1e-3], ["a evicted"]),
+        ([0.1, 0, 0, 0.1], ["b evicted", "c evicted"]),
+        ([math.nan, 0], ["a evicted"]),
+    ],
+)
+def test_the_majority_decides_and_seniority_breaks_ties(distances, expected):
+    reports = {name: report_of(WEIGHTS + distance * NOISE) for name, distance in zip("abcd", distances, strict=False)}
+    record, is_accepted = review_round(job_of(reports), reports, 0.0)
+    assert is_accepted == (not record.events)
+    assert events_of(repair_drift(record, reports, 0.0) if is_accepted else record) == expected
+
+
+def test_every_value_of_a_large_model_is_compared_in_some_round(monkeypatch):
+    monkeypatch.setattr(replica_summary, "VALUES_PER_STEP", 700)
+    for position in (0, 2500, 4999):
+        weights = WEIGHTS.clone()
+        weights[position] += 100
+        num_noticed = sum(report_of(weights, str(index)) != report_of(WEIGHTS, str(index)) for index in range(64))
+        assert 0 < num_noticed < 20
+
+
+@pytest.mark.parametrize("is_faulty", [False, True])
+def test_nodes_may_have_different_numbers_of_workers_and_each_worker_counts(is_faulty):
+    shards = [report_of(WEIGHTS), report_of(NOISE)]
+    last = report_of(2 * NOISE) if is_faulty else shards[1]
+    reports = {"a": merge_reports(shards, (0, 1)), "b": merge_reports([*shards, shards[0], last], (0, 1, 0, 1))}
+    record, _ = review_round(job_of("ab"), reports, 0.0)
+    assert events_of(repair_drift(record, reports, 0.0)) == ["b evicted"] * is_faulty
+
+
+@pytest.mark.parametrize(
+    ("norms", "remains"),
+    [
+        ([math.nan, math.inf, math.nan], False),
+        ([math.nan, math.nan, 1.0, math.nan, math.nan], True),
+        ([math.nan, None, math.nan, None, math.nan], False),
+    ],
+)
+def test_three_failures_in_a_row_evict_and_only_a_finite_update_ends_the_row(norms, remains):
+    record = job_of("ab")
+    for norm in norms:
+        record, is_accepted = review_round(record, {"a": Report(update_norm=norm), "b": Report(update_norm=1.0)}, 0.0)
+        assert is_accepted == (norm in (None, 1.0))
+        if not is_accepted:
+            record, is_accepted = review_round(record, {"a": Report(), "b": Report(update_norm=1.0)}, 0.0)
+            assert is_accepted
+    assert (record.member("a") is not None) == remains
+
+
+@pytest.mark.parametrize("first_step", [0, 333, 499])
+@pytest.mark.parametrize(("has_skipped", "expected"), [("", ["b evicted"]), ("c", ["b evicted"]), ("b", []), ("a", [])])
+def test_learning_rates_are_compared_in_the_steps_that_nodes_have_in_common(first_step, has_skipped, expected):
+    reports = {"standby": Report()}
+    for name, start, scale in [("a", 0, 1), ("b", first_step, 2), ("c", first_step, 1 + 1e-7)]:
+        log = LearningRateLog()
+        log.max_lag = int(name == has_skipped)
+        for step in range(start, 500):
+            log.add(step, 0, scale / (step + 1))
+        assert len(log.report().values) <= 16
+        reports[name] = Report(learning_rates=log.report())
+    record, is_accepted = review_round(job_of(reports), reports, 0.0)
+    assert (events_of(record), is_accepted) == (expected, not expected)
+
+
+@pytest.mark.parametrize("skips", [([], [3, 4, 5, 20]), ([3, 4, 5, 20], []), ([1, 30], [7])])
+@pytest.mark.parametrize("counts_skipped_steps", [False, True])
+@pytest.mark.parametrize("scale", [1.0, 1.5])
+def test_skipped_steps_explain_a_schedule_that_lags_and_no_other(skips, counts_skipped_steps, scale):
+    senior = LearningRateLog()
+    junior = LearningRateLog()
+    for step in range(40):
+        for log, skipped, factor in zip([senior, junior], skips, [1.0, scale], strict=True):
+            position = step if counts_skipped_steps else step - log.max_lag
+            log.add(step, 0, factor * min(position / 10, 0.97**position))
+            if step in skipped:
+                log.note_skipped_step()
+        if step % 2 == 1:
+            junior.compare_with(senior.report(), "a")
+            senior.clear()
+            junior.clear()
+    reports = {"a": Report(learning_rates=senior.report()), "b": Report(learning_rates=junior.report())}
+    record, _ = review_round(job_of(reports), reports, 0.0)
+    assert events_of(record) == ["b evicted"] * (scale != 1)

@@ -1,0 +1,149 @@
+"""`geartrain serve`: its address, its folder and its process."""
+
+import asyncio
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import suppress
+
+import psutil
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.elastic import server as server_module
+from geartrain.elastic.invite import connect, split_address
+from tests.job_server import require_nats_server, start_server
+
+WITHOUT_TORCH = "import sys; sys.modules['torch'] = None; from geartrain.cli.main import main; main()"
+
+
+async def increment(invite):
+    """Write to a key, and return how often that has been done."""
+    connection = await connect(invite, name="test")
+    try:
+        bucket = await connection.jetstream().create_key_value(bucket="test")
+        return await bucket.put("key", b"value")
+    finally:
+        await connection.abort()
+
+
+@pytest.fixture
+def install_program(tmp_path, monkeypatch):
+    """Hide the real `nats-server`, and return a function that installs a shell script in a system folder instead."""
+    monkeypatch.setenv("PATH", "/nowhere")
+    monkeypatch.setattr(sys, "executable", "/nowhere/python")
+    monkeypatch.setattr(server_module, "_SYSTEM_FOLDERS", (str(tmp_path),))
+
+    def install(script):
+        (tmp_path / "nats-server").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "nats-server").chmod(0o755)
+
+    return install
+
+
+def test_missing_program_says_how_to_install_it(install_program, tmp_path):
+    with pytest.raises(ConfigurationError, match="apt install nats-server"):
+        gt.serve("127.0.0.1:0", tmp_path / "job")
+    assert not (tmp_path / "job").exists()
+
+
+def test_old_program_is_refused(install_program, tmp_path):
+    install_program("echo nats-server: v2.7.4")
+    with pytest.raises(ConfigurationError, match=r"2\.7.*2\.9"):
+        gt.serve("127.0.0.1:0", tmp_path / "job")
+
+
+def test_failed_start_shows_the_reason_and_writes_no_invite(install_program, tmp_path):
+    install_program("echo v2.10.0 has no disk; exit 1")
+    with pytest.raises(RunError, match="has no disk"):
+        gt.serve("127.0.0.1:0", tmp_path / "job")
+    assert not (tmp_path / "job" / "invite").exists()
+
+
+@pytest.mark.parametrize("address", ["vm", ":4222", "vm:70000", "0.0.0.0:4222", "[::]:4222", 'a"b:1', "me:hush@vm:1"])
+def test_invalid_address_is_refused(install_program, tmp_path, address):
+    install_program("exit 1")
+    with pytest.raises(ConfigurationError) as raised:
+        gt.serve(address, tmp_path / "job")
+    assert "hush" not in str(raised.value)
+    assert not (tmp_path / "job").exists()
+
+
+@pytest.mark.parametrize(
+    ("host", "interface"),
+    [("localhost", "127.0.0.1"), ("127.0.0.1", "127.0.0.1"), ("203.0.113.7", "0.0.0.0"), ("vm.example.org", "0.0.0.0")],
+)
+def test_listening_interface(host, interface):
+    assert server_module._listening_interface(host) == interface
+
+
+def test_used_port_is_refused(install_program, tmp_path):
+    install_program("exit 1")
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        with pytest.raises(ConfigurationError, match=f"port {port}"):
+            gt.serve(f"127.0.0.1:{port}", tmp_path / "job")
+
+
+def test_invite_of_another_server_is_not_overwritten(install_program, tmp_path):
+    install_program("exit 1")
+    (tmp_path / "invite").write_text("mine")
+    with pytest.raises(ConfigurationError, match="credentials"):
+        gt.serve("127.0.0.1:0", tmp_path)
+    assert (tmp_path / "invite").read_text() == "mine"
+
+
+@pytest.mark.extended
+def test_server_opens_one_port_and_its_files_are_private(job_server):
+    sockets = psutil.Process(job_server.pid).net_connections()
+    assert [tuple(item.laddr) for item in sockets] == [split_address(job_server.invite.servers[0])]
+    for path in (job_server.invite_path, job_server.store_path.parent):
+        assert path.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.extended
+def test_folder_is_served_only_once(job_server):
+    with pytest.raises(ConfigurationError, match=str(os.getpid())):
+        start_server(job_server.invite_path.parent)
+    assert asyncio.run(increment(job_server.invite)) == 1
+
+
+@pytest.mark.extended
+def test_crash_is_reported_and_a_restart_keeps_the_invite_and_the_store(job_server):
+    invite = job_server.invite
+    assert asyncio.run(increment(invite)) == 1
+    os.kill(job_server.pid, signal.SIGKILL)
+    with pytest.raises(RunError, match="signal 9"):
+        job_server.wait()
+    with start_server(job_server.invite_path.parent) as restarted:
+        assert gt.Invite.load(restarted.invite_path) == invite
+        assert asyncio.run(increment(invite)) == 2
+
+
+@pytest.mark.extended
+@pytest.mark.multi
+@pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130), (signal.SIGKILL, -9)])
+def test_commands_need_no_torch_and_leave_no_process(workdir, signum, code):
+    require_nats_server()
+    program = [sys.executable, "-c", WITHOUT_TORCH]
+    command = [*program, "serve", "--address", "127.0.0.1:0", "--out", "job"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline().startswith(b"Serving")
+            children = psutil.Process(process.pid).children(recursive=True)
+            if signum == signal.SIGTERM:
+                printed = subprocess.check_output([*program, "status", "job/invite", "--json"])
+                assert json.loads(printed)["state"] == "not started"
+        finally:
+            process.send_signal(signum)
+        assert process.wait() == code
+    assert children
+    for child in children:
+        with suppress(psutil.NoSuchProcess):
+            while child.status() != psutil.STATUS_ZOMBIE:
+                time.sleep(0.02)

@@ -1,0 +1,170 @@
+"""`geartrain status`."""
+
+import json
+import os
+import pty
+import subprocess
+import sys
+from contextlib import closing
+from unittest.mock import MagicMock
+
+import pytest
+
+import geartrain as gt
+from geartrain.cli.commands import serve
+from geartrain.common.errors import RunError
+from geartrain.common.job_record import JobRecord, JobSpec, Member, State
+from geartrain.elastic import observer
+from geartrain.elastic.client import Client
+from geartrain.elastic.presence import Presence
+from geartrain.elastic.status import summarize_job
+
+NOW = 1000.0
+PC = Member(id="a", name="pc", device="RTX 4070", speed=60, start=0, stop=55)
+VM = Member(id="b", name="vm", device="L4", speed=50, start=55, stop=100)
+LAPTOP = Member(id="c", name="laptop", device="M3")
+RECORD = JobRecord(
+    job_id="job",
+    spec=JobSpec(name="chat", strategy="ddp", batch=100, steps=3000, steps_per_epoch=1000),
+    round_id="round",
+    origin="origin",
+    state=State(id="state"),
+    step=1400,
+    members=(PC, VM),
+    loss=0.92,
+    time=NOW,
+    step_seconds=1.0,
+    throughput=100.0,
+).with_event("failed", LAPTOP, NOW - 120)
+
+
+def summarize(record=RECORD, alive=(PC, VM), min_nodes=1):
+    return summarize_job(record, {node.id: Presence(node=node) for node in alive}, min_nodes, NOW)
+
+
+def write_record(client, record):
+    while (entry := client.read()) is None or not client.compare_and_set(record.encode(), entry.revision):
+        client.wait(0.1)
+
+
+def test_speedup_is_at_most_what_the_nodes_compute_together():
+    assert summarize(RECORD.replace(throughput=150.0)).speedup == pytest.approx(110 / 60)
+
+
+def test_running_job():
+    status = summarize()
+    assert (status.state, status.epoch, status.epochs, status.seconds_left) == ("training", 1.4, 3, 1600)
+    assert (status.fastest_node, status.speedup) == ("pc", pytest.approx(100 / 60))
+    assert [(node.device, node.share, node.waiting, node.state, node.absent_seconds) for node in status.nodes] == [
+        ("RTX 4070", 0.55, pytest.approx(5 / 60), "training", None),
+        ("L4", 0.45, pytest.approx(0.1), "training", None),
+        ("M3", 0, None, "disconnected", 120),
+    ]
+    assert json.loads(json.dumps(status.as_json()))["nodes"][0]["name"] == "pc"
+    assert {"1400/3000", "1.4/3"} <= set(str(status).splitlines()[0].split())
+    assert max(map(len, str(status).splitlines())) <= 80
+
+
+@pytest.mark.parametrize(
+    ("arguments", "job", "nodes"),
+    [
+        ({"record": None, "alive": [PC]}, "not started", ["joining"]),
+        ({"alive": []}, "stopped", ["disconnected"] * 3),
+        ({"alive": [LAPTOP.replace(id="d")]}, "waiting for nodes", ["disconnected", "disconnected", "joining"]),
+        ({"min_nodes": 3}, "waiting for nodes", ["paused", "paused", "disconnected"]),
+        ({"record": RECORD.replace(failure="NaN"), "alive": []}, "failed", ["disconnected"] * 3),
+        ({"record": RECORD.replace(is_finished=True)}, "finished", ["finished", "finished", "disconnected"]),
+    ],
+)
+def test_job_that_is_not_training_promises_no_progress(arguments, job, nodes):
+    status = summarize(**arguments)
+    assert (status.state, [node.state for node in status.nodes]) == (job, nodes)
+    assert (status.seconds_left, status.throughput, status.speedup) == (None, None, None)
+
+
+def test_node_without_a_share_stands_by():
+    status = summarize(RECORD.replace(members=(PC, VM, LAPTOP)), alive=(PC, VM, LAPTOP))
+    assert [node.state for node in status.nodes] == ["training", "training", "standby"]
+
+
+def test_failed_node_is_listed_until_its_machine_joins_again():
+    twin = PC.replace(id="d")
+    record = RECORD.replace(events=()).with_event("failed", twin, NOW)
+    assert [node.state for node in summarize(record).nodes] == ["training", "training", "disconnected"]
+    restarted = PC.replace(id="e")
+    record = record.replace(members=(PC, VM, restarted)).with_event("joined", restarted, NOW)
+    assert [node.state for node in summarize(record, alive=record.members).nodes] == ["training"] * 3
+
+
+def test_each_change_is_reported_once():
+    before = summarize()
+    assert before.changes_since(before) == []
+    record = RECORD.with_event("joined", LAPTOP, NOW).with_event("failed", LAPTOP, NOW)
+    joined, failed, finished = summarize(record.replace(is_finished=True)).changes_since(before)
+    assert str(record.events[1]) in joined
+    assert str(record.events[2]) in failed
+    assert str(record.step) in finished
+    assert len(summarize(alive=()).changes_since(before)) == 1  # no node is left to record the last failure
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_serve_prints_new_events_and_outlives_a_fault_in_reporting(is_resumed, monkeypatch, capsys):
+    server = MagicMock(is_resumed=is_resumed)
+    server.__enter__.return_value = server
+    server.invite.servers = ("host:1",)
+    record = RECORD.with_event("joined", VM, NOW)
+    job_observer = MagicMock()
+    job_observer.poll.side_effect = [None, summarize(), summarize(record), summarize(record), KeyError()]
+    monkeypatch.setattr(gt, "serve", MagicMock(return_value=server))
+    monkeypatch.setattr(observer, "JobObserver", MagicMock(return_value=job_observer))
+    monkeypatch.setattr(serve, "_POLL_SECONDS", 0)
+    serve.serve("host:1", "job")
+    server.wait.assert_called_once()
+    printed = capsys.readouterr().out
+    assert [printed.count(str(event)) for event in record.events] == [0 if is_resumed else 1, 1]
+
+
+def test_names_cannot_control_the_terminal():
+    text = str(summarize(RECORD.replace(members=(PC.replace(name="[/x]\x1b[2J"), VM))))
+    assert "\x1b" not in text
+    assert "[/x]" in text
+
+
+@pytest.mark.extended
+def test_unreachable_server_is_named(job_server, monkeypatch):
+    monkeypatch.setattr(observer, "_UNREACHABLE_SECONDS", 0.2)
+    job_server.stop()
+    with pytest.raises(RunError, match=job_server.listen_address):
+        gt.status(job_server.invite_path)
+
+
+@pytest.mark.slow
+@pytest.mark.multi
+def test_terminal_follows_the_job_through_a_restart_until_it_ends(job_server):
+    record = RECORD.replace(members=(PC,))
+    screen, terminal = pty.openpty()
+    command = [sys.executable, "-m", "geartrain", "status"]
+    environment = {**os.environ, "TERM": "xterm", "GEARTRAIN_JOIN": str(job_server.invite_path)}
+
+    def wait_for(text):
+        shown = b""
+        while text not in shown:
+            shown += os.read(screen, 4096)
+
+    with closing(Client(job_server.invite, PC.id)) as node:
+        node.set_heartbeat(Presence(node=PC).encode)
+        write_record(node, record)
+        with subprocess.Popen(command, stdout=terminal, env=environment) as process:
+            os.close(terminal)
+            try:
+                wait_for(b"training")
+                job_server.stop()
+                wait_for(b"Reconnecting")
+                job_server.start()
+                write_record(node, record.replace(is_finished=True))
+                wait_for(b"finished")
+                assert process.wait() == 0
+            finally:
+                process.kill()
+                os.close(screen)
+        assert set(node.heartbeats()) <= {PC.id}
