@@ -1,6 +1,7 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
 from .attach.attach import attach as attach
+from .attach.init import init as init
 from .attach.job import AttachedJob as AttachedJob
 from .auto.strategy import Auto as Auto
 from .cli.doctor.doctor import doctor as doctor
@@ -112,7 +113,6 @@ from .reports.export import export as export
 from .reports.figure import Figure as Figure
 from .reports.page import write_report as write_report
 from .reports.verdict import Verdict as Verdict
-from .runtime.init import init as init
 from .simulator.calibration.calibrate import calibrate as calibrate
 from .simulator.calibration.profile import profile_device as profile_device
 from .simulator.calibration.result import Calibration as Calibration

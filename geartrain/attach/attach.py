@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from geartrain.attach.combined_optimizer import CombinedOptimizer, separate_optimizers
 from geartrain.attach.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.attach.hook_dispatch import HookDispatcher
+from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.step_driver import StepDriver
@@ -28,7 +29,6 @@ from geartrain.core.initial_sync import broadcast_initial_state, check_same_conf
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.core.optim.shardability import reject_lbfgs
 from geartrain.core.strategy import Requirements, Strategy
-from geartrain.runtime.init import init
 
 _HINT_PATIENCE_SECONDS = 5.0
 

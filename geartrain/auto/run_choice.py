@@ -42,6 +42,7 @@ from geartrain.core.task.dry_run import is_builtin
 from geartrain.core.task.large_model import min_replica_bytes
 from geartrain.core.task.meta_model import build_meta_model
 from geartrain.elastic.invite import Invite
+from geartrain.elastic.join import join_job
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
@@ -460,7 +461,7 @@ class _HardwareMeasurement:
     def __call__(self, ctx: Context) -> Hardware | str:
         if self.elastic is None:
             return self._measure(ctx)
-        ctx.join_job(self.elastic.invite, self.elastic.timeout)
+        join_job(ctx, self.elastic.invite, self.elastic.timeout)
         assert ctx.elastic is not None
         with closing(ctx.elastic):
             ctx.elastic.announce_timing()

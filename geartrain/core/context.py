@@ -19,7 +19,6 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.options import Option
 from geartrain.common.seeding import derive_seed
 from geartrain.core.control_plane import ControlPlane
 from geartrain.core.datagrams import DatagramEndpoint
@@ -181,15 +180,6 @@ class Context(ABC):
         group = self.group(range(self.num_workers))
         assert group is not None, "this rank is a worker"
         return Members(group=group, nodes=self.nodes[: self.num_workers])
-
-    def join_job(self, invite: str, timeout: float | None = None) -> None:
-        """Set `elastic`. All workers call this at the same point, before they create their strategy.
-
-        Args:
-            invite: The invite to an elastic job, or its path.
-            timeout: Seconds to wait for the server or the state, and after which a node without progress is given up.
-        """
-        raise ConfigurationError("{} requires a real run, but this one is simulated; leave it out", Option("join"))
 
     @abstractmethod
     def rng(self, purpose: str) -> torch.Generator:

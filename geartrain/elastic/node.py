@@ -59,7 +59,7 @@ _STANDBY_PER_PAUSE = 50
 
 
 def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float) -> ElasticNode:
-    """Implement `Context.join_job`. Raises `ConfigurationError` if the invite cannot be read."""
+    """Return the node for `join_job`. Raises `ConfigurationError` if the invite cannot be read."""
     loaded = Invite.load(invite)
     connect = partial(Client, loaded, timeout=timeout)
     server_id = _digest([loaded.ca, loaded.job])

@@ -8,11 +8,11 @@ from functools import partial
 from typing import Any
 
 from geartrain.attach.batch_source import BatchSource
+from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
 from geartrain.attach.work_split import split_between_batches, split_each_batch, split_with_limit
 from geartrain.common.errors import StrategyError
-from geartrain.runtime.init import init
 
 
 class JobSteps:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.attach.elastic_driver import ElasticStepDriver
+from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
@@ -24,7 +25,6 @@ from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
-from geartrain.runtime.init import script_node
 
 StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
 

@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
 
 from geartrain.attach.elastic_driver import ElasticStepDriver
+from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
-from geartrain.runtime.init import script_node
 
 
 class GeartrainTrainer(Trainer):

@@ -26,7 +26,7 @@ from geartrain.core.task.dry_run import check_has_metric, is_builtin, validate_t
 from geartrain.core.task.model_cache import cache_models
 from geartrain.core.trace.run_files import RUN_FILE
 from geartrain.elastic.invite import Invite
-from geartrain.runtime.init import JOIN_VARIABLE
+from geartrain.elastic.join import JOIN_VARIABLE
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.runtime.launch.module_settings import remember_module_settings
 from geartrain.trainer.callbacks import EarlyStopping

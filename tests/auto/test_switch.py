@@ -162,13 +162,13 @@ class Crash(Exception):
 @pytest.fixture
 def server(monkeypatch):
     monkeypatch.setattr("geartrain.core.shares.SpeedMeter.speed", 1.0)  # so that no node stands by
+    monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args: None)  # `create_context` has joined
     with MemoryServer() as server:
         yield server
 
 
 def start_node(server, created, hooks=ScriptedHooks, min_nodes=1):
     ctx = server.create_context(min_nodes=min_nodes)
-    ctx.join_job = lambda invite, timeout: None
     trainer = make_trainer(created, hooks=hooks, elastic=ElasticConfig(invite="", timeout=PATIENCE))
     return in_thread(lambda: trainer(ctx))
 

@@ -19,6 +19,7 @@ from benchmarks.faults.elastic_reference import (
     load_batch,
     loss,
 )
+from geartrain.elastic.join import join_job
 
 STEPS = 60
 STEP_SECONDS = 0.2
@@ -27,7 +28,7 @@ STEP_SECONDS = 0.2
 def join(timeout):
     invite = os.environ.pop("GEARTRAIN_JOIN")
     ctx = gt.init()
-    ctx.join_job(invite, timeout)
+    join_job(ctx, invite, timeout)
     os.environ["GEARTRAIN_JOIN"] = invite
     return ctx
 

@@ -16,14 +16,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.os_features import require_posix
 from geartrain.common.seeding import derive_seed
 from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.trace.rank_log import Span
 from geartrain.runtime.launch.control_plane import RealControlPlane
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 
 _CLOSE_SECONDS = 1.0  # Only a receive from any rank takes longer; nothing wakes that, not even at the exit.
@@ -216,12 +214,6 @@ class RealContext(Context):
                 seed = self.seed if self.elastic is None else self.elastic.seed  # every node has a rank 0
                 self._rngs[purpose] = generator.manual_seed(derive_seed(seed, self.rank, purpose))
             return self._rngs[purpose]
-
-    def join_job(self, invite: str, timeout: float | None = None) -> None:
-        from geartrain.elastic.node import connect_node  # only elastic jobs need it
-
-        require_posix("a node of an elastic job")
-        self.elastic = connect_node(self, self.recorder, invite, timeout or DEFAULT_TIMEOUT)
 
     def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         name = f"group-{self._num_groups}"

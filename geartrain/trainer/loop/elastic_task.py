@@ -35,7 +35,7 @@ class ElasticConfig:
     """How a task joins an elastic job.
 
     Attributes:
-        invite, timeout: The arguments of `Context.join_job`.
+        invite, timeout: The arguments of `join_job`.
         micro_batch: The most samples in a forward pass of one of this node's workers.
         recipe: The result of `describe_task`.
         standby_steps: For how long this node leaves the work to the others; see `ElasticNode.request_standby`.

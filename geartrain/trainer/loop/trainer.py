@@ -62,6 +62,7 @@ from geartrain.core.task.stream import check_shards_can_be_shared
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Service, StepResult, Worker
+from geartrain.elastic.join import join_job
 from geartrain.trainer.callbacks import Callback
 from geartrain.trainer.loop.balancer import allow_fewer_microbatches, create_balancer
 from geartrain.trainer.loop.checkpointer import Checkpointer, TrainState
@@ -322,7 +323,7 @@ class Trainer:
             with untimed():
                 rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
         if self.elastic is not None:
-            ctx.join_job(self.elastic.invite, self.elastic.timeout)
+            join_job(ctx, self.elastic.invite, self.elastic.timeout)
         ctx.adapter = None if self.create_adapter is None else self.create_adapter(ctx)
         if ctx.adapter is not None:
             ctx.adapter.can_restart = self.can_restart

@@ -47,6 +47,12 @@ PLANS = st.builds(
 )
 
 
+@pytest.fixture(autouse=True)
+def already_joined(monkeypatch):
+    """The contexts of a `MemoryServer` are nodes from the start."""
+    monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args: None)
+
+
 class PlannedError(Exception):
     pass
 
@@ -68,7 +74,6 @@ class ThreadNode(gt.Callback):
         self._server = server
         self._nodes = nodes
         self.ctx = server.create_context(min_nodes=min_nodes)
-        self.ctx.join_job = lambda invite, timeout: None
         self.ctx.clock.now = lambda: self.seconds
         task = shared_job.make_task(
             self._loss,

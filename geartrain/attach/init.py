@@ -6,11 +6,9 @@ import os
 
 from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
+from geartrain.elastic.join import JOIN_VARIABLE, join_job
 from geartrain.runtime.real.script_context import script_context
 from geartrain.runtime.thread_ranks import thread_rank_context
-
-JOIN_VARIABLE = "GEARTRAIN_JOIN"
-"""The environment variable that holds the invite to an elastic job, or its path."""
 
 _invite: str | None = None
 
@@ -38,7 +36,7 @@ def init(*, join: str | os.PathLike[str] | None = None) -> Context:
     ctx = thread_rank_context() or script_context()
     invite = _default_invite() if join is None else os.fspath(join)
     if invite is not None and ctx.elastic is None:
-        ctx.join_job(invite)
+        join_job(ctx, invite)
         _invite = invite  # also for a new context, after a library has replaced the default group
     return ctx
 
