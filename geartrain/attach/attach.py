@@ -19,16 +19,17 @@ from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.step_driver import StepDriver
 from geartrain.attach.wrappers import check_model_not_distributed, check_optimizer_not_distributed
 from geartrain.common.errors import StrategyError
-from geartrain.core.batch_weights import ValidatedBatchWeight
 from geartrain.core.context import Context
 from geartrain.core.elastic import unsupported_strategy_error
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
-from geartrain.core.hooks import TrainingLoop, hint_if_slow
-from geartrain.core.initial_sync import broadcast_initial_state, check_same_configuration
+from geartrain.core.hooks import TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.core.optim.shardability import reject_lbfgs
 from geartrain.core.strategy import Requirements, Strategy
+from geartrain.core.sync.batch_weights import ValidatedBatchWeight
+from geartrain.core.sync.gradient_sync import hint_if_slow
+from geartrain.core.sync.initial_sync import broadcast_initial_state, check_same_configuration
 
 _HINT_PATIENCE_SECONDS = 5.0
 

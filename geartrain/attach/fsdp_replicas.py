@@ -33,7 +33,7 @@ def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) 
     ranks = max((mesh.mesh.flatten() for mesh in meshes), key=len)
     if len(ranks) >= ctx.num_workers and ctx.elastic is None:  # an elastic job has replicas on other nodes
         return None
-    from geartrain.core.sharded_replicas import replica_context
+    from geartrain.core.sync.sharded_replicas import replica_context
 
     check_supports_sharded_replicas(strategy)
     is_fully_sharded = all(_is_fully_sharded(parameter, len(ranks)) for parameter in parameters)
@@ -63,7 +63,7 @@ def is_only_fsdp(model: nn.Module) -> bool:
 
 def attach_to_shards(strategy: Strategy, ctx: Context, loop: TrainingLoop) -> StepHooks:
     """Attach `strategy` to an FSDP model, presenting this rank's shards to it as ordinary parameters."""
-    from geartrain.core.sharded_replicas import LocalShardStepHooks
+    from geartrain.core.sync.sharded_replicas import LocalShardStepHooks
 
     shards = LocalShards(dict(loop.model.named_parameters()))
     model = shards.as_module(dict(loop.model.named_buffers()), ctx.device)

@@ -42,7 +42,6 @@ from geartrain.common.torch_compat import (
     mark_optimizer_stepped,
     num_collectives_started,
 )
-from geartrain.core.batch_weights import ValidatedBatchWeight
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides, optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
@@ -50,6 +49,7 @@ from geartrain.core.gradients.finite import MIN_LOSS_SCALE
 from geartrain.core.hooks import StepHooks, TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper, StepOverride
 from geartrain.core.strategy_metrics import checked_metrics
+from geartrain.core.sync.batch_weights import ValidatedBatchWeight
 
 
 class HookDispatcher:

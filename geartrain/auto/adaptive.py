@@ -47,7 +47,6 @@ from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradie
 from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.core.membership import Members
 from geartrain.core.results.forecast import Forecast
-from geartrain.core.roster import Roster
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import replace_options
 from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
@@ -55,6 +54,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.drift import DRIFT_LIMIT, DriftMonitor, min_window_steps
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.trainer.loop.roster import Roster
 from geartrain.trainer.run.choice import format_decision
 
 logger = logging.getLogger(__name__)

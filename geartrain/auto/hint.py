@@ -10,7 +10,7 @@ from geartrain.auto.hardware import Hardware, untraced_workload, with_step_times
 from geartrain.auto.job import AutoJob
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.units import format_time
-from geartrain.core.exchange_timer import StepSplit
+from geartrain.core.sync.exchange_timer import StepSplit
 from geartrain.core.task.definition import Task
 from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.simulator.compute.models import Roofline

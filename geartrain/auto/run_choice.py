@@ -34,9 +34,9 @@ from geartrain.checkpoint.files import CheckpointMetadata
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.core.adaptation import AdapterFactory
 from geartrain.core.context import Context
-from geartrain.core.exchange_timer import GivesHint, StepSplit
 from geartrain.core.membership import Members
 from geartrain.core.results.run_result import RunResult
+from geartrain.core.sync.exchange_timer import GivesHint, StepSplit
 from geartrain.core.task.definition import Task, data_sources
 from geartrain.core.task.dry_run import is_builtin
 from geartrain.core.task.large_model import min_replica_bytes

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from statistics import fmean, median_low
 
-from geartrain.core.context import Clock
+from geartrain.core.clock import Clock
 
 
 class StepTimer:

@@ -11,7 +11,7 @@ from typing import Any
 
 from geartrain.core.context import Context
 from geartrain.core.control_plane import CHECKPOINT_LOG_NAME
-from geartrain.core.gatherings import Arrival, Gathering, Gatherings, GatheringsAbandoned
+from geartrain.core.sync.gatherings import Arrival, Gathering, Gatherings, GatheringsAbandoned
 
 _POLL_SECONDS = 0.01
 

@@ -52,9 +52,9 @@ from geartrain.checkpoint.serialization import (
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.output_files import wrap_write_errors
 from geartrain.common.storage import is_remote, remove_tree
-from geartrain.core.gatherings import Gathering
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.optim.hyperparameters import CONFIGURATION_KEY
+from geartrain.core.sync.gatherings import Gathering
 
 _STATE_DICT_STRUCTURE_DIR = "structure"
 _READ_GROUP_BYTES = 2**26  # each group parses the metadata again; chosen

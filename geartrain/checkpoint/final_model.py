@@ -33,8 +33,8 @@ from geartrain.common.storage import exists, is_remote, remove_tree, write_file
 from geartrain.common.written_files import ensure_record
 from geartrain.core.context import Context
 from geartrain.core.control_plane import CHECKPOINT_LOG_NAME
-from geartrain.core.gatherings import Gathering
 from geartrain.core.model.local_shards import is_dtensor, local_tensor
+from geartrain.core.sync.gatherings import Gathering
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.definition import Task
 from geartrain.core.task.large_model import LazyStateDict, initial_state_dict

@@ -20,6 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.seeding import derive_seed
+from geartrain.core.clock import Clock
 from geartrain.core.control_plane import ControlPlane
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.elastic import ElasticNode
@@ -33,14 +34,6 @@ if TYPE_CHECKING:
 
 Role = str
 """The role of a rank: `"worker"`, or a service name such as `"server"`."""
-
-
-class Clock(Protocol):
-    """Measures seconds since the start of the run: virtual time in simulation, wall time otherwise."""
-
-    def now(self) -> float: ...
-
-    def sleep(self, seconds: float) -> None: ...
 
 
 class Trace(Protocol):

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
-from geartrain.core.context import Clock
+from geartrain.core.clock import Clock
 from geartrain.core.stateful import Stateful
 
 

@@ -8,18 +8,12 @@ these from a `BucketExchange` with `bucketed_hooks`. Strategies that need server
 
 from geartrain.common.errors import StrategyError
 from geartrain.core.context import Context
-from geartrain.core.hooks import (
-    BucketExchange,
-    GradientSyncHooks,
-    NoOpHooks,
-    StepHooks,
-    TrainingLoop,
-    bucketed_hooks,
-)
+from geartrain.core.hooks import NoOpHooks, StepHooks, TrainingLoop
 from geartrain.core.options.fields import Count, Momentum, Positive, Proportion, Range, RankCount, Size
 from geartrain.core.services import ServicePlacement
 from geartrain.core.stateful import Stateful
 from geartrain.core.strategy import Paper, Requirements, Roles, Strategy
+from geartrain.core.sync.gradient_sync import BucketExchange, GradientSyncHooks, bucketed_hooks
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
 from geartrain.core.task_worker import TaskWorker

@@ -25,9 +25,9 @@ from geartrain.core.gradients.buckets import bucket_layouts, find_nonfinite_flag
 from geartrain.core.gradients.finite import MIN_LOSS_SCALE
 from geartrain.core.gradients.task_backward import TaskBackward
 from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop
-from geartrain.core.initial_sync import check_same_weights, start_from_first_worker
 from geartrain.core.optim.optimizer_step import OptimizerStep, reason_update_needs_all_gradients
 from geartrain.core.protocols import DefersUpdates
+from geartrain.core.sync.initial_sync import check_same_weights, start_from_first_worker
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
 from geartrain.core.task.loss import BatchLoss

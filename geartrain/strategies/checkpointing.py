@@ -35,8 +35,8 @@ class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
     def _create_worker(
         self, ctx: Context, task: Task, attach: Callable[[Context, TrainingLoop], StepHooks]
     ) -> TaskWorker:
-        from geartrain.core.activation_checkpointing.worker import CheckpointingWorker
         from geartrain.core.strategy_api import TaskWorker
+        from geartrain.strategies.activation_checkpointing.worker import CheckpointingWorker
 
         if self.activation_checkpoint == "none":
             return TaskWorker(ctx, task, attach, num_microbatches=self.num_microbatches)
@@ -47,7 +47,7 @@ class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
         if self.activation_checkpoint == "none":
             yield self
             return
-        from geartrain.core.activation_checkpointing.recomputation import checkpointed_user_model
+        from geartrain.strategies.activation_checkpointing.recomputation import checkpointed_user_model
 
         with checkpointed_user_model(model, self.activation_checkpoint):
             yield replace(self, activation_checkpoint="none")

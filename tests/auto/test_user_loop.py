@@ -7,7 +7,7 @@ import torch
 
 import geartrain as gt
 from geartrain.auto.hint import describe_gain
-from geartrain.core.exchange_timer import ExchangeTimer, StepSplit
+from geartrain.core.sync.exchange_timer import ExchangeTimer, StepSplit
 from geartrain.core.task.rng import fork_rng
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from tests.auto.jobs import FAST, SLOW, mlp

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain
-from geartrain.core.exchange_timer import ExchangeTimer
+from geartrain.core.sync.exchange_timer import ExchangeTimer
 from geartrain.core.task.rng import fork_rng
 from geartrain.runtime.real.context import RealContext
 from geartrain.runtime.real.logging_process_group import RecordingGroup

@@ -10,9 +10,9 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
-from geartrain.core.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.layout import single_rank_layout
+from geartrain.strategies.activation_checkpointing.recomputation import apply_activation_checkpointing
 
 # Both come from within the compiler.
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore:The .grad attribute")

@@ -11,10 +11,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.core.roster import draw
 from geartrain.core.task.client_batches import ClientBatches
 from geartrain.simulator.cluster import InjectedFault
 from geartrain.strategies.servers.asynchronous import AsyncServerService
+from geartrain.trainer.loop.roster import draw
 from tests.docs.pages import PAGES, find_examples
 from tests.trainer.loop.test_rounds import CLUSTER, LOCAL_BATCH, build, client_data, loss, regression, train, weights
 

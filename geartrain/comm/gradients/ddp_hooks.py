@@ -31,9 +31,10 @@ from geartrain.core.gradients.buckets import (
     trainable_parameters,
 )
 from geartrain.core.gradients.finite import BufferGuard
-from geartrain.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
+from geartrain.core.hooks import TaskLoop, TrainingLoop
 from geartrain.core.membership import Members
 from geartrain.core.optim.hyperparameters import sgd_momentum
+from geartrain.core.sync.gradient_sync import BucketExchange, GradientSyncHooks
 
 if TYPE_CHECKING:
     from geartrain.comm.gradients.sparse_rows import SparseRows

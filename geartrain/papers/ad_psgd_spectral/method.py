@@ -47,11 +47,11 @@ from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, shard
 from geartrain.common.compute_accounting import copy_or_simulate_copy
 from geartrain.core.gradients.buckets import GradientBuckets, flatten_parameters
 from geartrain.core.gradients.task_backward import TaskBackward
-from geartrain.core.initial_sync import check_same_weights
 from geartrain.core.optim.optimizer_scope import OptimizerScope
 from geartrain.core.options.fields import AccumulationOptions, Count
 from geartrain.core.strategy import Requirements, Strategy
 from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
+from geartrain.core.sync.initial_sync import check_same_weights
 from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     ActiveAverager,

@@ -19,8 +19,8 @@ from geartrain.core.control_plane import (
     CoordinationMessage,
     SubgroupControlPlane,
 )
-from geartrain.core.requests import LeftLoop, RequestAnswer, StepOverdue, StepRequest
-from geartrain.core.sharded_replicas import replica_context
+from geartrain.core.sync.requests import LeftLoop, RequestAnswer, StepOverdue, StepRequest
+from geartrain.core.sync.sharded_replicas import replica_context
 from geartrain.core.trace.incremental_logs import LogSegment, LogSegmenter
 from geartrain.core.trace.rank_log import RankLog, StepLogEntry
 from geartrain.core.trace.trace_limit import MAX_TRACE_ENTRIES

@@ -21,8 +21,8 @@ from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.core.context import Context
-from geartrain.core.requests import PREEMPTED
 from geartrain.core.results.run_result import RunResult
+from geartrain.core.sync.requests import PREEMPTED
 from geartrain.papers.dl_systems_survey.multi_model_trainer import (
     DivergedModel,
     MultiModelTrainer,

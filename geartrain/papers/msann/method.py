@@ -19,12 +19,12 @@ from geartrain.common.torch_compat.modules import has_gradient_hooks
 from geartrain.compare.conformance.claims import Claims, Equivalence
 from geartrain.core.gradients.backward import first_element
 from geartrain.core.gradients.buckets import find_nonfinite_flag_param
-from geartrain.core.initial_sync import check_same_weights
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.optim.shardability import check_optimizer_shardable
 from geartrain.core.options.fields import Count, Range
 from geartrain.core.strategy import Paper, Requirements, Strategy
 from geartrain.core.strategy_api import Batches, Context, StepResult, Task, TaskWorker, Worker
+from geartrain.core.sync.initial_sync import check_same_weights
 from geartrain.papers.msann.multiresolution_weight import MultiResolutionWeight, ProlongationKind
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask

@@ -18,11 +18,11 @@ from geartrain.common.torch_compat.modules import has_gradient_hooks
 from geartrain.compare.conformance.claims import Claims, Equivalence
 from geartrain.core.gradients.buckets import find_nonfinite_flag_param
 from geartrain.core.gradients.task_backward import TaskBackward
-from geartrain.core.initial_sync import check_same_weights
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.options.fields import Count, Positive, Range
 from geartrain.core.strategy import Paper, Requirements, Roles, Strategy
 from geartrain.core.strategy_api import Batches, Context, Stateful, StepResult, Task, Worker
+from geartrain.core.sync.initial_sync import check_same_weights
 from geartrain.core.task.rng import fork_rng
 from geartrain.papers.msfusion.contrastive_loss import ModelContrastiveLoss, loss_and_final_features
 from geartrain.papers.msfusion.exchange import OverlapExchange

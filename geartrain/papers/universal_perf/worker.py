@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from geartrain.comm.gradients.grad_reduce import make_grad_reducer
 from geartrain.core.gradients.buckets import bucket_layouts, trainable_parameters
 from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
-from geartrain.core.hooks import GradientSyncHooks
-from geartrain.core.initial_sync import check_same_digest
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.optim.shardability import check_optimizer_shardable
 from geartrain.core.strategy_api import Context, StrategyError, Task, TaskWorker, TrainingLoop
+from geartrain.core.sync.gradient_sync import GradientSyncHooks
+from geartrain.core.sync.initial_sync import check_same_digest
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.lazy_storage import ParameterReplacer

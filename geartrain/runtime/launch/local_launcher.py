@@ -28,7 +28,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.common.os_features import IS_POSIX, require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
-from geartrain.core.requests import PREEMPTED
+from geartrain.core.sync.requests import PREEMPTED
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.child_processes import (
     ChildProcess,

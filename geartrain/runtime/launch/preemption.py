@@ -1,7 +1,7 @@
 """Turns SIGTERM, SIGUSR1 or Ctrl-C into a request to the workers to save a checkpoint and exit.
 
 The signal may reach any of a job's processes. Under a supervisor, each only creates a marker file in the run folder.
-See `geartrain.core.requests` for the workers' side.
+See `geartrain.core.sync.requests` for the workers' side.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 
 from geartrain.common.torch_compat import make_prefix_store
 from geartrain.core.control_plane import REQUEST_LOG_NAME
-from geartrain.core.requests import (
+from geartrain.core.sync.requests import (
     MIN_PATIENCE_SECONDS,
     PREEMPTED,
     LeftLoop,

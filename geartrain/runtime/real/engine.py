@@ -16,8 +16,8 @@ from geartrain.common.devices import DeviceType
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.core.context import Context
-from geartrain.core.requests import saves_on_preemption
 from geartrain.core.services import ServicePlacement, default_nodes, rank_roles
+from geartrain.core.sync.requests import saves_on_preemption
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.local_launcher import launch

@@ -16,7 +16,7 @@ from geartrain.common.errors import GeartrainError, RankFailed, RunError
 from geartrain.common.torch_compat import make_local_store
 from geartrain.common.usercode.stack_frames import register_entry_point
 from geartrain.core.context import Context
-from geartrain.core.requests import saves_on_preemption
+from geartrain.core.sync.requests import saves_on_preemption
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.runtime.launch.child_processes import temporary_environ

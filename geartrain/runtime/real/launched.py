@@ -19,8 +19,8 @@ from geartrain.common.errors import GeartrainError, PreemptedError, RankFailed, 
 from geartrain.common.options import Option
 from geartrain.common.torch_compat import make_prefix_store
 from geartrain.core.context import Context
-from geartrain.core.requests import saves_on_preemption
 from geartrain.core.services import ServicePlacement, rank_roles
+from geartrain.core.sync.requests import saves_on_preemption
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.runtime.launch.launch import LaunchedJob

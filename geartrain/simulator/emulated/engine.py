@@ -15,8 +15,8 @@ from typing import Any, ClassVar
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.options import Option
 from geartrain.core.context import Context
-from geartrain.core.requests import saves_on_preemption
 from geartrain.core.services import SWITCH_NODE_INDEX, ServicePlacement
+from geartrain.core.sync.requests import saves_on_preemption
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.child_processes import KILL_GRACE_SECONDS
 from geartrain.runtime.launch.local_launcher import (

@@ -19,9 +19,9 @@ from geartrain.common.torch_compat import Store, add_group_to_world, make_local_
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
 from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.core.datagrams import DatagramEndpoint
-from geartrain.core.requests import saves_on_preemption
 from geartrain.core.services import ServicePlacement
 from geartrain.core.strategy import Strategy
+from geartrain.core.sync.requests import saves_on_preemption
 from geartrain.core.task.definition import Task
 from geartrain.core.task.rng import including_generator_of
 from geartrain.core.trace.rank_log import RunRecord, Span, StepLogEntry

@@ -19,7 +19,7 @@ from geartrain.common.compute_accounting import OpCostSequence, add_simulated_op
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall, without_dispatch_modes
 from geartrain.core.context import Context
 from geartrain.core.control_plane import PROGRESS_LOG_NAME, REQUEST_LOG_NAME, CoordinationMessage, LoopEvent
-from geartrain.core.requests import RequestSchedule, StepRequest
+from geartrain.core.sync.requests import RequestSchedule, StepRequest
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.simulated.control_plane import SimulatedCoordinationLog, get_log_buffer
 from geartrain.simulator.simulated.discrete_event.scheduler import SimEvent

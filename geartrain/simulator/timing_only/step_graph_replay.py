@@ -25,8 +25,8 @@ from geartrain.common.torch_compat import all_gather_single, reduce_scatter_sing
 from geartrain.core.context import Context
 from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.core.layout import REPLICATE_AXES, MeshAxes, ParallelLayout
-from geartrain.core.sharded_replicas import replica_context
 from geartrain.core.strategy import Strategy
+from geartrain.core.sync.sharded_replicas import replica_context
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
 from geartrain.core.task_worker import TaskWorker

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from torch import nn
 
     from geartrain.comm.gradients.sparse_rows import SparseRows
-    from geartrain.core.exchange_timer import StepSplit
     from geartrain.core.strategy_api import (
         Context,
         Service,
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
         TaskWorker,
         TrainingLoop,
     )
+    from geartrain.core.sync.exchange_timer import StepSplit
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,13 +25,13 @@ from geartrain.comm.collectives.groups import new_world_group
 from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, sum_in_fixed_order
-from geartrain.core.activation_checkpointing.worker import BlockCheckpointing
 from geartrain.core.gradients.buckets import Bucket, GradientBuckets, flatten_parameters
 from geartrain.core.gradients.task_backward import TaskBackward
 from geartrain.core.layout import ActivationCheckpoint
 from geartrain.core.optim.optimizer_step import reason_update_needs_all_gradients
 from geartrain.core.strategy_api import Batches, Context, Service, StepResult, Task, Worker
 from geartrain.core.worker import FROZEN_ACCESS
+from geartrain.strategies.activation_checkpointing.worker import BlockCheckpointing
 from geartrain.strategies.servers.partition import PartitionFn, ServerPartition
 from geartrain.strategies.servers.push_codec import PushDecoder, PushEncoder, chunk_spec
 

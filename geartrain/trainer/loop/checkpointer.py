@@ -11,12 +11,12 @@ from geartrain.checkpoint.final_model import write_final_weights
 from geartrain.checkpoint.manager import CheckpointManager
 from geartrain.core.adaptation import ExchangeAdapter
 from geartrain.core.context import Context
-from geartrain.core.parameter_guard import ParameterGuard
-from geartrain.core.requests import RequestKind
+from geartrain.core.sync.requests import RequestKind
 from geartrain.core.worker import Worker
 from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.loss_history import LossHistory
 from geartrain.trainer.loop.moving_average import MovingAverage
+from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.run_model import RunModel
 from geartrain.trainer.loop.work import WorkSource

@@ -15,7 +15,6 @@ from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.core.elastic import Assignment, ElasticLoop, ElasticNode, unsupported_strategy_error
 from geartrain.core.model.local_shards import local_tensor
-from geartrain.core.parameter_guard import ParameterGuard
 from geartrain.core.strategy import Strategy
 from geartrain.core.task.definition import Task, data_sources
 from geartrain.core.task.job_batches import JobBatches
@@ -23,6 +22,7 @@ from geartrain.core.training_step import HookedWorker
 from geartrain.trainer.callbacks import StepMetrics
 from geartrain.trainer.loop.job_history import JobHistory
 from geartrain.trainer.loop.moving_average import MovingAverage
+from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.step_reports import StepReports
 

@@ -23,7 +23,13 @@ from geartrain.core.control_plane import (
     CoordinationMessage,
     WorkerLost,
 )
-from geartrain.core.requests import RealTimeAgreement, RequestKind, StepAgreement, StepRequest, VirtualTimeAgreement
+from geartrain.core.sync.requests import (
+    RealTimeAgreement,
+    RequestKind,
+    StepAgreement,
+    StepRequest,
+    VirtualTimeAgreement,
+)
 from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.callbacks import Action, CallbackList, SavedCheckpoint, StepMetrics
 from geartrain.trainer.loop.early_stopping import (

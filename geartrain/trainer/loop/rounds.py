@@ -21,7 +21,6 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import trainable_parameters
-from geartrain.core.roster import Roster, draw
 from geartrain.core.strategy import Strategy, shares_steps
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.client_batches import ClientBatches
@@ -31,6 +30,7 @@ from geartrain.core.task.definition import Task, data_sources
 from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Worker
+from geartrain.trainer.loop.roster import Roster, draw
 
 _MODEL_TAG = 81
 

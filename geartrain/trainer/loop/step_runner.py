@@ -16,7 +16,6 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView
 from geartrain.core.context import Context
-from geartrain.core.parameter_guard import ParameterGuard
 from geartrain.core.protocols import (
     HasOptimizerStep,
 )
@@ -32,6 +31,7 @@ from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.loop.loop_clock import LoopClock, paused_time_values
 from geartrain.trainer.loop.moving_average import MovingAverage
+from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.work import Work
 
 if TYPE_CHECKING:

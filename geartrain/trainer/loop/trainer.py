@@ -31,15 +31,12 @@ from geartrain.core.adaptation import AdapterFactory, Restart, StrategyChange
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.context import Context
 from geartrain.core.elastic import RepeatStep, unsupported_strategy_error
-from geartrain.core.hooks import hint_if_slow
 from geartrain.core.optim.optimizer_step import OptimizerStep, collect_optimizers
-from geartrain.core.parameter_guard import ParameterGuard
 from geartrain.core.protocols import (
     PreparesData,
     SendsWeightsToEvaluate,
 )
 from geartrain.core.recipe.description import check_worker_recipe
-from geartrain.core.requests import PREEMPTED, RequestKind
 from geartrain.core.services import ServicePlacement
 from geartrain.core.shares import describe_batch_split, split_global_batch
 from geartrain.core.strategy import (
@@ -50,6 +47,8 @@ from geartrain.core.strategy import (
     check_task_kind,
     shares_steps,
 )
+from geartrain.core.sync.gradient_sync import hint_if_slow
+from geartrain.core.sync.requests import PREEMPTED, RequestKind
 from geartrain.core.sync_batch_norm import (
     check_sync_batch_norm,
 )
@@ -74,6 +73,7 @@ from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.loss_history import LossHistory
 from geartrain.trainer.loop.moving_average import MovingAverage
 from geartrain.trainer.loop.node_share import ShareSplitter
+from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.plateau import PlateauSchedule
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.rounds import ClientPlan, Rounds, plan_clients

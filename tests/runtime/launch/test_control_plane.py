@@ -2,7 +2,7 @@
 
 import torch.distributed as dist
 
-from geartrain.core.requests import StepPassed
+from geartrain.core.sync.requests import StepPassed
 from geartrain.runtime.launch.control_plane import StoreCoordinationLog
 
 

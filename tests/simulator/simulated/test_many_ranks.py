@@ -7,8 +7,8 @@ import torch
 
 import geartrain as gt
 from geartrain.checkpoint import dcp
-from geartrain.core.gatherings import Gathering, Gatherings
-from geartrain.core.requests import RequestSchedule
+from geartrain.core.sync.gatherings import Gathering, Gatherings
+from geartrain.core.sync.requests import RequestSchedule
 from geartrain.simulator.simulated.comm_matching import PendingCollective, PendingMessage
 from geartrain.simulator.simulated.discrete_event.scheduler import Scheduler
 from tests.core.task.parts import make_task

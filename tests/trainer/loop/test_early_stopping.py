@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.core.requests import RequestSchedule, StepPassed, StepRequest
+from geartrain.core.sync.requests import RequestSchedule, StepPassed, StepRequest
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine

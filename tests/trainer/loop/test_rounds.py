@@ -13,12 +13,12 @@ from torch.utils.data import ConcatDataset, DataLoader, TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, RankFailed, TaskError
-from geartrain.core.roster import draw
 from geartrain.simulator.cluster import InjectedFault, RecoveryTimes, load_cluster
 from geartrain.simulator.prediction.estimate import predict_one
 from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.tasks import text
+from geartrain.trainer.loop.roster import draw
 
 CLUSTER = load_cluster("ethernet-100m")
 LOCAL_BATCH = 4

@@ -20,8 +20,8 @@ from geartrain.core.context import Context
 from geartrain.core.control_plane import REQUEST_LOG_NAME, CoordinationMessage
 from geartrain.core.gradients.backward import step_optimizer_on_host
 from geartrain.core.optim.optimizer_step import OptimizerStep
-from geartrain.core.requests import LeftLoop
 from geartrain.core.stateful import Stateful
+from geartrain.core.sync.requests import LeftLoop
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.deferred_init import reject_gradient_hooks
 from geartrain.core.task.definition import Task

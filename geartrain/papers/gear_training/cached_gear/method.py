@@ -24,7 +24,6 @@ from geartrain.common.torch_compat import all_gather_single
 from geartrain.compare.conformance.claims import Claims, Equivalence
 from geartrain.compare.search_space import SearchSpace
 from geartrain.core.gradients.task_backward import TaskBackward
-from geartrain.core.initial_sync import check_same_weights
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.side_effects import override_attributes
 from geartrain.core.optim.optimizer_step import OptimizerStep
@@ -32,6 +31,7 @@ from geartrain.core.options.fields import Count
 from geartrain.core.shares import shard_range
 from geartrain.core.strategy import Requirements, Roles, Strategy
 from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
+from geartrain.core.sync.initial_sync import check_same_weights
 from geartrain.core.task.dry_run import is_batch_norm
 from geartrain.core.task.evaluation import isolated_evaluation
 from geartrain.core.task.loss import BatchLoss

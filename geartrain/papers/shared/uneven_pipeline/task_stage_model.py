@@ -13,10 +13,10 @@ from torch import Tensor
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.tensor_trees import tensors_in
 from geartrain.core.context import Context
-from geartrain.core.initial_sync import check_same_digest
 from geartrain.core.layout import BlockPlan, ParallelLayout
 from geartrain.core.model.analysis.block_tracer import intercept_blocks
 from geartrain.core.model.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.core.sync.initial_sync import check_same_digest
 from geartrain.core.sync_batch_norm import SyncBatchNormMode, join_own_group
 from geartrain.core.task.batch import Batch
 from geartrain.core.task.definition import Task

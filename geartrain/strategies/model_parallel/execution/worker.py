@@ -42,17 +42,16 @@ from torch import Tensor, nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
-from geartrain.core.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.core.context import Context
 from geartrain.core.deferred_read import DeferredRead
 from geartrain.core.gradients.backward import weighted_backward
 from geartrain.core.gradients.buckets import is_gradient_unused
 from geartrain.core.hooks import NoOpHooks, StepHooks, TaskLoop
-from geartrain.core.initial_sync import check_same_digest
 from geartrain.core.layout import REPLICATE_AXES, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.core.model.local_shards import local_tensor
-from geartrain.core.sharded_replicas import LocalShardStepHooks, replica_context
 from geartrain.core.strategy import Strategy, is_sharding_invariant
+from geartrain.core.sync.initial_sync import check_same_digest
+from geartrain.core.sync.sharded_replicas import LocalShardStepHooks, replica_context
 from geartrain.core.task.batch import Batch
 from geartrain.core.task.definition import Task
 from geartrain.core.task.large_model import is_large_builtin
@@ -60,6 +59,7 @@ from geartrain.core.task.lazy_storage import ParameterReplacer
 from geartrain.core.task.loss import BatchLoss, one_if_zero
 from geartrain.core.training_step import BackwardResult, HookedWorker
 from geartrain.core.worker import ParameterAccess, WritableParameters
+from geartrain.strategies.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import start_all_reduce
 from geartrain.strategies.model_parallel.execution.fsdp_sharding import (
     TORCH_DTYPES,

@@ -16,14 +16,14 @@ from torch.optim import Optimizer
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
-from geartrain.core.batch_weights import ValidatedBatchWeight
 from geartrain.core.context import Context
-from geartrain.core.gatherings import WorkerGatherings
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.gradients.bucket_plan import assign_buckets
 from geartrain.core.hooks import TrainingLoop
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.sync.batch_weights import ValidatedBatchWeight
+from geartrain.core.sync.gatherings import WorkerGatherings
 
 _BROADCAST_BUCKET_BYTES = 25 * 2**20  # chosen, not measured
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from geartrain.common.errors import StrategyError
-from geartrain.core.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.core.layout import BlockPlan, ParallelLayout
+from geartrain.strategies.activation_checkpointing.recomputation import apply_activation_checkpointing
 
 pytestmark = pytest.mark.extended
 

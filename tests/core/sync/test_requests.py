@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 
-from geartrain.core import requests
 from geartrain.core.control_plane import CoordinationMessage
-from geartrain.core.requests import RealTimeAgreement, StepRequest, VirtualTimeAgreement
+from geartrain.core.sync import requests
+from geartrain.core.sync.requests import RealTimeAgreement, StepRequest, VirtualTimeAgreement
 from geartrain.runtime.launch.control_plane import StoreCoordinationLog
 
 WORKERS = 3

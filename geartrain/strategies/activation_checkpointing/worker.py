@@ -10,7 +10,6 @@ from torch import nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
-from geartrain.core.activation_checkpointing.recomputation import apply_activation_checkpointing
 from geartrain.core.context import Context
 from geartrain.core.hooks import StepHooks, TrainingLoop
 from geartrain.core.layout import ActivationCheckpoint, single_rank_layout
@@ -21,6 +20,7 @@ from geartrain.core.task.definition import Task
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.worker import StepResult
+from geartrain.strategies.activation_checkpointing.recomputation import apply_activation_checkpointing
 
 _PROBE_BATCH_SIZE = 2  # the smallest that batch norm accepts
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from geartrain.common.errors import RunError
-from geartrain.core.batch_weights import ValidatedBatchWeight
+from geartrain.core.sync.batch_weights import ValidatedBatchWeight
 from tests.trainer.loops import run
 
 

@@ -26,7 +26,6 @@ from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.data_attribute import set_data
 from geartrain.core.context import Context
 from geartrain.core.control_plane import CoordinationMessage, LogSummary
-from geartrain.core.gatherings import WorkerGatherings
 from geartrain.core.model.local_shards import is_dtensor
 from geartrain.core.optim.after_step import (
     ChangedAttributes,
@@ -35,6 +34,7 @@ from geartrain.core.optim.after_step import (
     missing_parameters_error,
 )
 from geartrain.core.strategy import Strategy
+from geartrain.core.sync.gatherings import WorkerGatherings
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import Task
 from geartrain.core.task.parameter_watch import (

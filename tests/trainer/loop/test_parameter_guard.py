@@ -269,8 +269,8 @@ def test_write_that_depends_on_the_local_batch_is_rejected():
 
 
 def test_a_late_divergence_is_found_before_the_end(monkeypatch):
-    monkeypatch.setattr("geartrain.core.parameter_guard._MAX_STEPS_BETWEEN_COMPARISONS", 3)
-    monkeypatch.setattr("geartrain.core.parameter_guard._MAX_PARAMETERS_PER_TURN", 1)
+    monkeypatch.setattr("geartrain.trainer.loop.parameter_guard._MAX_STEPS_BETWEEN_COMPARISONS", 3)
+    monkeypatch.setattr("geartrain.trainer.loop.parameter_guard._MAX_PARAMETERS_PER_TURN", 1)
 
     def change(model, x):
         average_through_data(model, x)
