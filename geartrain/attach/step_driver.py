@@ -20,16 +20,16 @@ from geartrain.attach.work_split import BatchShare, Microbatch, WorkPlan, split_
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.context import Context
 from geartrain.core.model.local_shards import is_dtensor, local_tensor
-from geartrain.core.shares import Capacity, SpeedMeter, divide, share_ranges
+from geartrain.core.splits import share_ranges
 from geartrain.core.stateful import on_devices_of
 from geartrain.core.task.rng import seed_rng
+from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 if TYPE_CHECKING:
     from geartrain.attach.hook_dispatch import HookDispatcher
 
-# Under `auto`, workers compare their speeds after this many steps, and then at this interval. Chosen, not measured.
-_FIRST_REBALANCE = 5
-_REBALANCE_INTERVAL = 50
+_MEASURED_STEPS = 5
+"""Under `auto`, workers divide the batch by their speeds once, after this many steps. Chosen, not measured."""
 
 
 @dataclass
@@ -96,7 +96,6 @@ class StepDriver:
         self._completed_steps = 0
         self._share: BatchShare | None = None  # while a step is open
         self._fixed_share: BatchShare | None = None
-        self._worker_shares: list[int] | None = None
         self._num_samples = 0
         self._num_job_samples = 0
         self._meter = SpeedMeter()
@@ -375,6 +374,11 @@ class StepDriver:
 
     @property
     def _follows_speed(self) -> bool:
+        """Whether the current step is timed, because later shares depend on it."""
+        return self._splits_by_speed and self.num_ended_steps < _MEASURED_STEPS
+
+    @property
+    def _splits_by_speed(self) -> bool:
         is_auto = isinstance(self.dispatcher.step_hooks, ChoosesStrategy)
         return is_auto and self.plan.batch is not None and self.plan.local_samples is None and not self.is_alone
 
@@ -398,7 +402,7 @@ class StepDriver:
             self._divide_among_workers()
 
     def _next_share(self) -> BatchShare | None:
-        if self._follows_speed and self.num_ended_steps % _REBALANCE_INTERVAL == _FIRST_REBALANCE:
+        if self._splits_by_speed and self.num_ended_steps == _MEASURED_STEPS:
             self._divide_among_workers()
         return self._fixed_share or self._whole_batch()
 
@@ -416,8 +420,10 @@ class StepDriver:
         if self._replica_size > 1:
             return
         capacities = [Capacity(speed=speed or None, maximum=limit) for speed, limit in zip(speeds, limits, strict=True)]
-        self._worker_shares = divide(whole.batch, capacities, unit=self.plan.unit, previous=self._worker_shares)
-        own = share_ranges(self._worker_shares)[self.ctx.rank]
+        # The shares are final, so noise must not make them uneven, nor leave a worker without samples.
+        even = divide(whole.batch, [Capacity(maximum=limit) for limit in limits], unit=self.plan.unit)
+        shares = divide(whole.batch, capacities, unit=self.plan.unit, previous=even, allow_standby=False)
+        own = share_ranges(shares)[self.ctx.rank]
         self._fixed_share = replace(whole, start=own.start, stop=own.stop, worker=0, num_workers=1)
 
     def _divide_among_nodes(self, local_samples: int) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 
 LossReduction = Literal["mean", "sum"]
 

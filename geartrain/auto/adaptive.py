@@ -1,4 +1,6 @@
-"""Reviews a running `auto` job from time to time, and changes its exchange if replicas drift or hardware changes.
+"""Reviews a running `auto` job from time to time, and changes its exchange if necessary.
+
+An elastic job adapts to its nodes and links. A fixed cluster keeps its first choice unless its replicas drift apart.
 
 All workers must reach the same decision after the same step. So a decision depends only on the `ReviewState`, on what
 the review has gathered from all members, and on the record that an elastic job has committed for it.
@@ -35,14 +37,14 @@ from geartrain.auto.review import (
     propose,
     standby_steps,
 )
-from geartrain.auto.single_machine import SingleMachine
 from geartrain.auto.step_timer import StepTimer
 from geartrain.auto.switch import SwitchingHooks
 from geartrain.checkpoint.barrier import CheckpointBarrier
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.units import format_time
-from geartrain.core.adaptation import Restart, StrategyChange
+from geartrain.core.adaptation import StrategyChange
 from geartrain.core.context import Context
+from geartrain.core.elastic import ElasticNode
 from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradients
 from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.core.membership import Members
@@ -68,11 +70,6 @@ _CHANGED_TIME_RATIO = 1.3
 _MIN_COMPUTE_SPEEDUP = 1.05
 _MAX_SLOW_REVIEWS = 2
 _MAX_REMEMBERED_NODES = 256
-_RESTART_SECONDS = 10.0
-_CHECKPOINT_BYTES_PER_SECOND = 100e6
-
-_MAX_LOST_FRACTION = 0.03
-"""A restart is never undone, so a slow phase must first cost this part of one machine's remaining time."""
 
 
 def exchange_of(strategy: Strategy) -> Strategy | None:
@@ -90,15 +87,9 @@ class AdaptiveHooks(SwitchingHooks):
     Args:
         ctx: The context of all workers of this launch, even if the exchange runs between sharded replicas.
         first: The strategy to start with. Its layout stays.
-        expected_seconds: Its predicted step time, if there is one.
         forecast: The figures that were printed for it, if any.
-        single_machine: See `Choice`.
         first_probe: This node's link as measured for the first choice, which the first review need not measure again.
     """
-
-    can_restart = False
-    restart: Restart | None = None
-    samples = 0
 
     def __init__(
         self,
@@ -107,9 +98,7 @@ class AdaptiveHooks(SwitchingHooks):
         chooser: str,
         first: Strategy,
         limits: AdaptationLimits,
-        expected_seconds: float | None = None,
         forecast: Forecast | None = None,
-        single_machine: SingleMachine | None = None,
         first_probe: LinkProbe | None = None,
     ) -> None:
         self._launch_ctx = ctx
@@ -121,9 +110,7 @@ class AdaptiveHooks(SwitchingHooks):
         self._state = ReviewState(
             members=members,
             announced_members=members,
-            expected_seconds=expected_seconds,
             forecast=forecast,
-            single_machine=single_machine,
         )
         self._has_announced = False
         self._timer = StepTimer(ctx.clock)
@@ -142,8 +129,6 @@ class AdaptiveHooks(SwitchingHooks):
 
     @property
     def strategy(self) -> Strategy:
-        if self.restart is not None:
-            return self.restart.strategy
         return self._in_layout(self.exchange)
 
     @property
@@ -155,8 +140,12 @@ class AdaptiveHooks(SwitchingHooks):
         return None if self._state.awaits_timing else self._state.forecast
 
     @property
+    def _follows_hardware(self) -> bool:
+        return self._launch_ctx.elastic is not None
+
+    @property
     def _times_steps(self) -> bool:
-        return self._limits.follows_hardware or self._state.awaits_timing or self._state.single_machine is not None
+        return self._follows_hardware or self._state.awaits_timing
 
     def _in_layout(self, exchange: Strategy) -> Strategy:
         first = self._first
@@ -222,7 +211,7 @@ class AdaptiveHooks(SwitchingHooks):
     def _has_lone_period(self) -> bool:
         """Whether the exchange is the `local_sgd` of `exchange_for_lone_node`, which never leaves a round open."""
         exchange = self.exchange
-        if self._ctx.elastic is None or not isinstance(exchange, LocalSGD):
+        if not self._follows_hardware or not isinstance(exchange, LocalSGD):
             return False
         return exchange == LocalSGD(period=exchange.period)
 
@@ -239,14 +228,13 @@ class AdaptiveHooks(SwitchingHooks):
         ctx = self._launch_ctx
         if ctx.elastic is not None:
             return [] if ctx.elastic.record is None else sorted(ctx.elastic.record.reports)
-        ranks = ctx.roster.members if isinstance(ctx.roster, Roster) else range(ctx.num_workers)
-        return [str(rank) for rank in ranks]
+        return [str(rank) for rank in range(ctx.num_workers)]
 
     def _note_members(self) -> None:
         """If the members have changed, review the job as soon as they have timed a few steps."""
         state = self._state
         members = self._current_members()
-        if members == state.members or not self._limits.follows_hardware:
+        if members == state.members or not self._follows_hardware:
             return
         state.members = members
         self._review_soon()
@@ -294,10 +282,8 @@ class AdaptiveHooks(SwitchingHooks):
             self._stop_drift(review)
         elif review.compute > 0:
             self._update_forecast(review)
-            if self._limits.follows_hardware:
+            if self._follows_hardware:
                 self._follow_hardware(review)
-            if state.last_change < state.step:  # a new exchange gets its chance first
-                self._compare_with_single_machine(review, num_steps)
             if state.announced_members != state.members:
                 self._announce(f"Keeping {self.strategy} after step {state.step}.", review.num_replicas)
 
@@ -313,7 +299,7 @@ class AdaptiveHooks(SwitchingHooks):
         state.next_review = state.step + interval
 
     def _stop_drift(self, review: Review) -> None:
-        """Use gradients or a single machine. If neither is possible, shorten the period, which helps much less."""
+        """Exchange gradients from now on. If that is not possible, shorten the period, which helps much less."""
         assert isinstance(self.exchange, LocalSGD), "only local steps drift"
         self._state.has_drifted = True
         exchange: Strategy = rule.FALLBACK
@@ -322,75 +308,15 @@ class AdaptiveHooks(SwitchingHooks):
         elif modules_with_sparse_gradients(self._loop.model):
             exchange = DDP()
         reason = f"replicas drifted apart, as on non-IID data ({review.drift:.2f}, limit {DRIFT_LIMIT})"
-        if self._single_machine_beats_fallback(review):
-            self._restart_on_single_machine(review, reason)
-        else:
-            self._change(exchange, reason, review, step_seconds=None)
+        self._change(exchange, reason, review, step_seconds=None)
 
-    def _single_machine_seconds(self, review: Review) -> float:
-        """Return the step time of the machine that can take over a fixed cluster's run, or infinity."""
-        machine = self._state.single_machine
-        if machine is None or not self.can_restart or self._launch_ctx.members_can_change:
-            return math.inf
-        observation = review.observations[machine.workers[0]]
-        if not observation.compute or not observation.samples:
-            return math.inf
-        return machine.current_step_seconds(observation.compute / observation.samples)
+    # --- following the nodes and links of an elastic job --------------------------------------------------------------
 
-    def _restart_seconds(self, review: Review) -> float:
-        if self._ctx.control_plane.has_virtual_clock:
-            return 0.0
-        model_bytes = max(observation.model_bytes for observation in review.observations)
-        return _RESTART_SECONDS + MODELS_PER_CHANGE * model_bytes / _CHECKPOINT_BYTES_PER_SECOND
-
-    def _single_machine_beats_fallback(self, review: Review) -> bool:
-        machine = self._state.single_machine
-        if machine is None:
-            return False
-        fallback = rule.Estimate(
-            step_time=max(machine.fallback_seconds or 0.0, review.step_seconds),
-            step_factor=rule.step_factor(rule.FALLBACK, replicas=review.num_replicas),
-        )
-        seconds = self._single_machine_seconds(review) + self._restart_seconds(review) / self._remaining_steps
-        return not fallback.beats(seconds)
-
-    def _compare_with_single_machine(self, review: Review, num_steps: int) -> None:
-        """Leave a fixed cluster's run to one machine if it keeps falling behind that, whatever was predicted."""
-        state = self._state
-        alone = self._single_machine_seconds(review)
-        if math.isinf(alone):
-            return
-        together = rule.step_factor(self.exchange, replicas=review.num_replicas) * review.step_seconds
-        state.lost_seconds = max(0.0, state.lost_seconds + num_steps * (together - alone))
-        gain = self._remaining_steps * (together - alone)
-        threshold = self._restart_seconds(review) + _MAX_LOST_FRACTION * self._remaining_steps * alone
-        if min(state.lost_seconds, gain) > threshold:
-            reason = (
-                f"the job took {format_time(together)} for the progress that one machine makes in {format_time(alone)}"
-            )
-            self._restart_on_single_machine(review, reason)
-
-    def _restart_on_single_machine(self, review: Review, reason: str) -> None:
-        state = self._state
-        machine = state.single_machine
-        assert machine is not None, "it has been compared with the job"
-        seconds = self._single_machine_seconds(review)
-        self.end_exchange()
-        self.restart = Restart(step=state.step, workers=machine.workers, strategy=parse_choice(machine.strategy))
-        state.single_machine = None
-        state.members = [str(rank) for rank in range(len(machine.workers))]
-        state.awaits_timing = False
-        state.forecast = Forecast(
-            workers=len(machine.workers),
-            step_time=seconds,
-            steps=self._limits.steps,
-            loss_increase=0.0,
-            step_factor=1.0,
-            single_machine=machine.name,
-            single_machine_step_time=seconds,
-            speedup=1.0,
-        )
-        self._record_change(f"{reason}, so {machine.name} trains alone", review)
+    @property
+    def _node(self) -> ElasticNode:
+        node = self._launch_ctx.elastic
+        assert node is not None, "only elastic jobs follow their hardware"
+        return node
 
     def _follow_hardware(self, review: Review) -> None:
         state = self._state
@@ -413,10 +339,10 @@ class AdaptiveHooks(SwitchingHooks):
         are_links_stale = state.seconds_since_probe >= probe_interval
 
         is_ideal = self.exchange.effect == "exact" and review.step_seconds <= rule.TOLERANCE * review.compute
-        must_choose = has_new_members and review.is_elastic  # the exchange may be that of a lone node
-        may_choose = (has_new_members or are_links_stale) and self._pays_back(state.probe_seconds, review)
-        if not is_ideal and (must_choose or may_choose):
-            self._choose_again(review, probes=are_links_stale, has_new_members=has_new_members, at_any_cost=must_choose)
+        # With new members, the exchange may still be that of a lone node, so it is chosen again at any cost.
+        should_choose = has_new_members or (are_links_stale and self._pays_back(state.probe_seconds, review))
+        if should_choose and not is_ideal:
+            self._choose_again(review, probes=are_links_stale, has_new_members=has_new_members)
         elif review.allows_standby:
             self._compare_with_fastest_node(review)
 
@@ -436,10 +362,8 @@ class AdaptiveHooks(SwitchingHooks):
         return MODELS_PER_CHANGE * model_bytes / min(bandwidths, default=math.inf)
 
     def _train_alone(self, review: Review) -> None:
-        if not review.is_elastic:
-            return
         self._state.lone_seconds = {review.nodes[0]: review.compute}
-        record = None if self._ctx.elastic is None else self._ctx.elastic.record
+        record = self._node.record
         if record is not None and keeps_stream_for_lost_node(review, self.exchange, record):
             return
         exchange = exchange_for_lone_node(review, self.exchange, self._limits)
@@ -467,7 +391,7 @@ class AdaptiveHooks(SwitchingHooks):
         )
         self._stand_by([node for node in review.nodes if node != fastest], review, reason)
 
-    def _choose_again(self, review: Review, *, probes: bool, has_new_members: bool, at_any_cost: bool) -> None:
+    def _choose_again(self, review: Review, *, probes: bool, has_new_members: bool) -> None:
         state = self._state
         probes = probes or not state.links.keys() >= set(review.nodes)
         proposal = self._agree_on_proposal(review, probes=probes, has_new_members=has_new_members)
@@ -482,7 +406,7 @@ class AdaptiveHooks(SwitchingHooks):
         if proposal.standby:  # the exchange is chosen once they have left, so that no change crosses their links
             if is_faster_with_standby(proposal, review, self.exchange):
                 self._stand_by(proposal.standby, review, proposal.reason)
-        elif at_any_cost or self._pays_back(self._transfer_seconds(review), review):
+        elif has_new_members or self._pays_back(self._transfer_seconds(review), review):
             self._change(parse_choice(proposal.exchange), proposal.reason, review, step_seconds=proposal.step_seconds)
 
     def _agree_on_proposal(self, review: Review, *, probes: bool, has_new_members: bool) -> Proposal | None:
@@ -523,10 +447,9 @@ class AdaptiveHooks(SwitchingHooks):
         )
 
     def _measure_links(self, members: Members) -> dict[str, MeasuredLink]:
-        names = [str(node) for node in sorted(set(members.nodes))]
-        node = self._ctx.elastic
-        if node is not None and node.record is not None:
-            names = [member.id for member in node.record.members]
+        record = self._node.record
+        assert record is not None, "this node is in a round"
+        names = [member.id for member in record.members]
         links = measure_node_links(self._ctx, members, self._model_bytes)
         return dict(zip(names, links, strict=False))  # a lone node has no link
 
@@ -549,8 +472,8 @@ class AdaptiveHooks(SwitchingHooks):
         return node is None or node.change_strategy(str(self._in_layout(exchange)), repeats_steps=repeats_steps)
 
     def _stand_by(self, node_ids: Sequence[str], review: Review, reason: str) -> None:
-        node = self._ctx.elastic
-        assert node is not None and node.record is not None, "only elastic nodes stand by"
+        node = self._node
+        assert node.record is not None, "this node has taken part in the review"
         state = self._state
         _, step_seconds = review.fastest_node(state.lone_seconds)
         trial_seconds = state.probe_seconds + self._transfer_seconds(review) + MIN_REVIEW_STEPS * review.wait
@@ -665,11 +588,9 @@ class AdaptiveHooks(SwitchingHooks):
 
     @property
     def _is_leader(self) -> bool:
-        ctx = self._launch_ctx
-        if ctx.elastic is None:
-            return str(ctx.rank) == self._current_members()[0]
-        record = ctx.elastic.record
-        return ctx.rank == 0 and record is not None and next(iter(record.reports), None) == ctx.elastic.id
+        record = self._node.record
+        is_first_node = record is not None and next(iter(record.reports), None) == self._node.id
+        return is_first_node and self._launch_ctx.rank == 0
 
     def _gather(self, value: dict[str, Any] | None) -> list[dict[str, Any]]:
         """Return the values of all workers of all nodes that have one. A node that has dropped out gets none."""
@@ -690,7 +611,6 @@ class AdaptiveHooks(SwitchingHooks):
             node=str(ctx.nodes[ctx.rank]) if ctx.elastic is None else ctx.elastic.id,
             compute=self._timer.compute,
             wait=self._timer.wait,
-            samples=self.samples,
             drift=None if monitor is None else monitor.drift,
             model_bytes=self._model_bytes,
             memory=memory_for_exchange(ctx, self._loop.model),
@@ -701,11 +621,7 @@ class AdaptiveHooks(SwitchingHooks):
         observations = [WorkerObservation(**each) for each in self._gather(own.model_dump() if is_member else None)]
         if not observations:
             return None
-        review = Review(
-            observations=observations,
-            replica_size=ctx.num_workers // self._ctx.num_workers,
-            is_elastic=ctx.elastic is not None,
-        )
+        review = Review(observations=observations, replica_size=ctx.num_workers // self._ctx.num_workers)
         if ctx.elastic is None or ctx.elastic.record is None:
             return review
         return review.with_record(ctx.elastic.record)
@@ -740,9 +656,6 @@ class AdaptiveHooks(SwitchingHooks):
             self._schedule_review()
             return
         self._state = ReviewState.model_validate_json(state["review"])
-        if self._ctx.elastic is None and state["worker"][1] != self._launch_ctx.num_workers:
-            self._state.links = {}
-            self._state.single_machine = None
         monitor = self._drift_monitor
         is_own = state["worker"] == [self._launch_ctx.rank, self._launch_ctx.num_workers]
         if monitor is not None and state["drift"] is not None and is_own:

@@ -13,7 +13,6 @@ from geartrain.auto.candidates import AutoCandidate
 from geartrain.auto.job import AutoJob, has_local_data
 from geartrain.auto.links import LinkProbe
 from geartrain.auto.search import AutoSearch
-from geartrain.auto.single_machine import SingleMachine
 from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_memory, format_time
 from geartrain.core.results.forecast import Forecast
@@ -51,7 +50,6 @@ class Choice:
         active_ranks: The workers that train, or None for all.
         standby_steps: If this node of an elastic job is not among them, the steps until it is tried again.
         spec, forecast: The run that was predicted, and the result. None if nothing was predicted.
-        single_machine: None if no machine could take over during the run.
         own_probe: What this node of an elastic job has measured of its link, if anything.
     """
 
@@ -63,7 +61,6 @@ class Choice:
     standby_steps: int = 0
     spec: RunSpec | None = None
     forecast: Forecast | None = None
-    single_machine: SingleMachine | None = None
     own_probe: LinkProbe | None = None
 
     @property
@@ -134,7 +131,6 @@ def choose(job: AutoJob) -> Choice:
         active_ranks=None if best.ranks == job.all_ranks else best.ranks,
         spec=spec,
         forecast=forecast,
-        single_machine=_machine_to_take_over(job, best, search),
     )
 
 
@@ -193,24 +189,6 @@ def _strategy_to_run(job: AutoJob, candidate: AutoCandidate, search: AutoSearch)
     size = math.ceil(largest_share / candidate.layout.num_microbatches)
     count = math.ceil(job.batch / min(node_sizes) / size)
     return replace_options(strategy, num_microbatches=min(count, job.batch // max(node_sizes)))
-
-
-def _machine_to_take_over(job: AutoJob, best: AutoCandidate, search: AutoSearch) -> SingleMachine | None:
-    if job.task is None or job.is_elastic or job.reason_to_keep_all_nodes or best.strategy.splits_model:
-        return None
-    alone = search.replica_machine(best.ranks)
-    if alone is None or not set(alone.ranks) < set(best.ranks):
-        return None
-    workers = tuple(best.ranks.index(rank) for rank in alone.ranks)
-    share = local_batch_sizes(best.prediction.spec.placement(), job.batch)[workers[0]]
-    return SingleMachine(
-        name=_node_name(job, job.placement.node(alone.ranks[0])),
-        workers=workers,
-        strategy=str(single_as_ddp(alone.strategy)),
-        step_seconds=alone.estimate.step_time,
-        sample_seconds=best.prediction.compute / share,
-        fallback_seconds=search.fallback_step_time(best) if best.exchange.effect == "local" else None,
-    )
 
 
 def _speeds_of_all_nodes(job: AutoJob, chosen: Placement) -> tuple[float, ...]:

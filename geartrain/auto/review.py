@@ -16,7 +16,6 @@ from geartrain.auto.drift_deadline import DriftDeadline
 from geartrain.auto.hardware import Hardware, describe_link, untraced_workload, with_step_times
 from geartrain.auto.job import AutoJob
 from geartrain.auto.links import LinkProbe, slowest_link
-from geartrain.auto.single_machine import SingleMachine
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_time
 from geartrain.core.adaptation import StrategyChange
@@ -54,7 +53,6 @@ class AdaptationLimits:
         has_own_data: Whether the nodes may read their own data, instead of samples from one shared order.
         has_local_data: Whether that data cannot be read by any other node.
         allows_gradients: Whether the layout can exchange gradients between its replicas.
-        follows_hardware: Whether nodes or links can change. Otherwise only drift is watched.
     """
 
     exact: bool = False
@@ -63,7 +61,6 @@ class AdaptationLimits:
     has_own_data: bool = False
     has_local_data: bool = False
     allows_gradients: bool = True
-    follows_hardware: bool = True
 
 
 class ReviewState(BaseModel):
@@ -79,7 +76,6 @@ class ReviewState(BaseModel):
         links, lone_seconds: By node, its last measured link, and its step time when it trained alone.
         probe_seconds, seconds_since_probe: How long the last measurement of links took, and the training since then.
         slow_reviews: For how many reviews in a row the job has been slower than its best node.
-        single_machine, lost_seconds: What can take over a fixed cluster's run, and the time lately lost against it.
         former_standby: The nodes that a review has put on standby before.
         forecast: The latest figures for the current exchange. No decision depends on them.
         announced_members: The members for which such figures were last printed.
@@ -99,8 +95,6 @@ class ReviewState(BaseModel):
     probe_seconds: float = 1.0
     seconds_since_probe: float = 0.0
     slow_reviews: int = 0
-    single_machine: SingleMachine | None = None
-    lost_seconds: float = 0.0
     former_standby: list[str] = []
     changes: list[StrategyChange] = []
     forecast: Forecast | None = None
@@ -112,7 +106,6 @@ class WorkerObservation(BaseModel):
 
     Attributes:
         compute, wait: Seconds per step outside and inside the exchange, or None if no step was timed.
-        samples: See `ExchangeAdapter`.
         drift: See `DriftMonitor`.
         model_bytes: The size of the weights that it exchanges.
         memory: Bytes of its device for the weights, their gradients and moments, and the exchange.
@@ -122,7 +115,6 @@ class WorkerObservation(BaseModel):
     node: str
     compute: float | None
     wait: float | None
-    samples: int = 0
     drift: float | None
     model_bytes: int
     memory: int
@@ -159,7 +151,6 @@ class Review:
 
     observations: Sequence[WorkerObservation]
     replica_size: int
-    is_elastic: bool
     batch: int | None = None
     speeds: Mapping[str, float] | None = None
     allows_standby: bool = False
@@ -230,7 +221,7 @@ def propose(
     limits: AdaptationLimits,
     drift_deadline: DriftDeadline | None = None,
 ) -> Proposal:
-    """Choose the exchange and the nodes for the measured hardware. `model` is what one worker holds."""
+    """Choose the exchange and the nodes of an elastic job again. `model` is what one worker holds."""
     replicas = review.observations[:: review.replica_size]
     names = list(dict.fromkeys(replica.node for replica in replicas))
     nodes = tuple(names.index(replica.node) for replica in replicas)
@@ -246,7 +237,7 @@ def propose(
         memory=min(replica.memory for replica in replicas),
         has_gpus=all(replica.has_gpu for replica in replicas),
         links=tuple(links[name] for name in names),
-        is_elastic=review.is_elastic,
+        is_elastic=True,
     )
     workload = untraced_workload(model, hardware.device, min(step_times) / samples)
     cluster = hardware.cluster().model_copy(update={"batch_split": "equal" if review.speeds is None else "speed"})
@@ -258,7 +249,7 @@ def propose(
         compute_model=compute_model,
         steps=limits.steps,
         exact=limits.exact,
-        is_elastic=review.is_elastic,
+        is_elastic=True,
         fixed_layout=DDP(),
         keeps_all_nodes=not review.allows_standby,
         allows_local_steps=limits.allows_local_steps,

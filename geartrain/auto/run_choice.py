@@ -37,7 +37,7 @@ from geartrain.core.context import Context
 from geartrain.core.membership import Members
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.sync.exchange_timer import GivesHint, StepSplit
-from geartrain.core.task.definition import Task, data_sources
+from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import is_builtin
 from geartrain.core.task.large_model import min_replica_bytes
 from geartrain.core.task.meta_model import build_meta_model
@@ -100,7 +100,6 @@ def choose_for_run(request: ChoiceRequest) -> Resolution:
         strategy=choice.strategy,
         active_ranks=choice.active_ranks or _saved_ranks(request),
         speeds=choice.speeds,
-        adapts_shares=_speeds_may_change(request),
         saves_speeds=choice.speeds is not None,
         choice=choice.lines(),
         forecast=choice.forecast,
@@ -119,14 +118,13 @@ def _saved_ranks(request: ChoiceRequest) -> tuple[int, ...] | None:
 def _adapter_factory(auto: Auto, request: ChoiceRequest, choice: Choice) -> AdapterFactory | None:
     """Return what changes the exchange during the run, or None if nothing could be a reason to."""
     strategy = choice.strategy
-    follows_hardware = request.elastic is not None or (not auto.exact and _hardware_may_change(request))
     if exchange_of(strategy) is None or request.run.task is None:
         return None
-    # A resumed run always gets one, since it carries the earlier changes.
-    if not follows_hardware and strategy.effect != "local" and request.checkpoint is None:
+    is_elastic = request.elastic is not None
+    # A fixed cluster needs one only to watch local steps for drift, or to carry the earlier changes of a resumed run.
+    if not is_elastic and strategy.effect != "local" and request.checkpoint is None:
         return None
     task = request.task
-    is_elastic = request.elastic is not None
     limits = AdaptationLimits(
         exact=auto.exact,
         steps=request.options.steps,
@@ -134,41 +132,15 @@ def _adapter_factory(auto: Auto, request: ChoiceRequest, choice: Choice) -> Adap
         has_own_data=reads_own_data(task, request.run.workers, request.run.batch, is_elastic=is_elastic),
         has_local_data=has_local_data(task),
         allows_gradients=not (strategy.splits_model and task.autocast == torch.float16),
-        follows_hardware=follows_hardware,
     )
-    # The nodes of an elastic job must start from the same state, but may have predicted different times.
-    expected_seconds = choice.step_time if request.elastic is None and request.checkpoint is None else None
     return partial(
         AdaptiveHooks,
         chooser=str(auto),
         first=strategy,
         limits=limits,
-        expected_seconds=expected_seconds,
-        single_machine=choice.single_machine,
         forecast=choice.forecast,
         first_probe=choice.own_probe,
     )
-
-
-def _hardware_may_change(request: ChoiceRequest) -> bool:
-    """Return whether the nodes or links of a run without a server may differ from those of the choice."""
-    run = request.run
-    source = data_sources(request.task).get("train_data")
-    if source is not None and (source.num_clients or 0) > run.workers:  # waiting clients keep state of one exchange
-        return False
-    if run.engine == "real":
-        return not _is_on_one_machine(run)
-    saved = request.checkpoint
-    is_resized = saved is not None and len(_saved_ranks(request) or range(run.workers)) != saved.num_workers
-    return is_resized or bool(run.cluster.events)
-
-
-def _speeds_may_change(request: ChoiceRequest) -> bool:
-    """Return whether shares should follow measured speeds. In a simulation, only the cluster's events change them."""
-    cluster = request.run.cluster
-    if "batch_split" in cluster.model_fields_set and cluster.batch_split == "equal":
-        return False
-    return request.run.engine != "simulated" or bool(cluster.events)
 
 
 @dataclass(frozen=True)

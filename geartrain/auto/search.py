@@ -34,21 +34,6 @@ class AutoSearch:
         candidates = self._find_exact(self._subsets.single_machines(), [])
         return _apply_rule(candidates) if candidates else None
 
-    def replica_machine(self, among: Ranks) -> AutoCandidate | None:
-        """Return the fastest exact candidate on one of the nodes of `among` in which each device holds the model."""
-        candidates = []
-        for ranks in self._subsets.single_machines(among):
-            candidate = self._searches_on(ranks)[0].replicated
-            if candidate is not None and not candidate.strategy.splits_model:
-                candidates.append(candidate)
-        return _apply_rule(candidates) if candidates else None
-
-    def fallback_step_time(self, candidate: AutoCandidate) -> float | None:
-        """Return the step time of `candidate` with `rule.FALLBACK`, or None if the job cannot run that."""
-        search = self._searches_on(candidate.ranks)[-1]  # with shares by speed, if those are faster
-        prediction = search.predict(candidate.layout, rule.FALLBACK)
-        return None if prediction is None else prediction.step_time
-
     def best(self) -> AutoCandidate:
         """Return the candidate to train with. Raises `InsufficientMemoryError` if there is none."""
         candidates = list(self._exact_candidates)

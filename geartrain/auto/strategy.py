@@ -55,8 +55,9 @@ class Auto(CostBasedChoice, Strategy):
         stay exact, unless another combination is 1.25 times as fast    then take the mildest within 10 % of the best
 
     A simulated run knows its cluster. Real nodes measure their links and their steps in a few seconds. In your own
-    loop, the first three steps are those of `ddp`, and are timed. The exchange is chosen again when nodes or links
-    change. If replicas drift apart, as on non-IID data, it falls back to compressed gradients.
+    loop, the first three steps are those of `ddp`, and are timed. A fixed cluster keeps that choice, and an elastic
+    job chooses again when nodes or links change. If replicas drift apart, as on non-IID data, both fall back to
+    compressed gradients.
 
     Differs from the paper: it has none. The steps that each combination needs were measured on two small models.
 
@@ -202,12 +203,10 @@ class AutoHooks(AdaptiveHooks):
     """
 
     def __init__(self, auto: Auto, ctx: Context, loop: TrainingLoop) -> None:
-        has_network = ctx.elastic is not None or not ctx.workers_share_machine
         limits = AdaptationLimits(
             exact=auto.exact,
             allows_local_steps=not modules_with_sparse_gradients(loop.model),
             has_own_data=True,
-            follows_hardware=has_network and not ctx.uses_meta_tensors,
         )
         super().__init__(ctx, chooser=str(auto), first=DDP(), limits=limits)
         self._auto = auto
@@ -276,7 +275,6 @@ class AutoHooks(AdaptiveHooks):
 
     def _adopt(self, choice: Choice) -> None:
         self._begin_with(choice.strategy)
-        self._state.expected_seconds = choice.step_time
         self._state.forecast = choice.forecast
         if self._ctx.rank == 0:
             logger.warning("%s", format_choice(choice.lines()))

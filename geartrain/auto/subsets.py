@@ -56,12 +56,11 @@ class NodeSubsets:
         """Return the seconds per step of these workers if they scaled perfectly."""
         return self._job.batch / sum(self._throughputs[rank] for rank in ranks)
 
-    def single_machines(self, among: Ranks | None = None) -> list[Ranks]:
-        """Return the fastest node of each kind, with all its devices and with only one. `among` limits the workers."""
+    def single_machines(self) -> list[Ranks]:
+        """Return the fastest node of each kind, with all its devices and with only one."""
         fastest_by_kind: dict[tuple[int, int], Ranks] = {}
         for node in self._nodes:
-            if among is None or node.ranks[0] in among:
-                fastest_by_kind.setdefault((node.memory, len(node.ranks)), node.ranks)
+            fastest_by_kind.setdefault((node.memory, len(node.ranks)), node.ranks)
         whole_nodes = list(fastest_by_kind.values())
         if self._job.is_elastic:  # a node stands by as a whole
             return whole_nodes

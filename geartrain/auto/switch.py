@@ -26,7 +26,6 @@ from geartrain.core.gradients.buckets import BucketLayout, trainable, trainable_
 from geartrain.core.hooks import StepHooks, TrainingLoop
 from geartrain.core.membership import Members, Membership, ReplayableState, SharedState
 from geartrain.core.strategy import Strategy
-from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.fragment import load_inner_state_dict
 from geartrain.strategies.local.local_sgd import LocalSGDHooks
 
@@ -88,15 +87,6 @@ class SwitchingHooks(StepHooks):
             return False
         self._replace(exchange)
         return True
-
-    def end_exchange(self) -> None:
-        """Make the weights of all workers equal, and drop the state of the exchange. No step may follow.
-
-        Their optimizer states stay as they are, since merging those can take as long as 28 periods of a stream.
-        """
-        if isinstance(self._hooks, LocalSGDHooks):
-            self._hooks.drain()
-        self._replace(DDP())
 
     def run_round(self, purpose: str, run: Callable[[Members], _Result]) -> _Result | None:
         """See `ElasticNode.run_round`. This works on all engines."""

@@ -80,7 +80,6 @@ class CheckpointMetadata:
         workers_on_all_disks, attempt: If nodes saved to their own disks, the workers of the whole run, and
             `Disks.attempt`. All other fields describe this disk's checkpoint.
         is_partial: Whether the checkpoints of the other disks are needed too, since they have other layers.
-        is_restart: Whether it was saved for a `Restart`. It then names the strategy and the ranks that follow.
         worker_speeds, active_ranks, forecast: See `CheckpointConfig`.
     """
 
@@ -100,7 +99,6 @@ class CheckpointMetadata:
     workers_on_all_disks: NonNegativeInt = 0
     attempt: str = ""
     is_partial: bool = False
-    is_restart: bool = False
     worker_speeds: Sequence[PositiveFloat] | None = None
     active_ranks: tuple[NonNegativeInt, ...] | None = None
     forecast: Forecast | None = None

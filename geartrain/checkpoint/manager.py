@@ -241,8 +241,6 @@ class CheckpointManager:
         saved = self._resumed_from
         if saved is None:
             return True
-        if saved.is_restart:  # the workers' optimizer states may differ, so all must continue with the same one
-            return False
         same_strategy = saved.run.get("strategy") == self._run_identity["strategy"]
         if saved.workers_on_all_disks:
             return same_strategy and self._config.resumes_own_state
@@ -561,10 +559,6 @@ class CheckpointManager:
             metadata["active_ranks"] = list(self._config.active_ranks)
         if self._config.worker_speeds is not None:
             metadata["worker_speeds"] = list(self._config.worker_speeds)
-        if ctx.adapter is not None and ctx.adapter.restart is not None:
-            metadata["is_restart"] = True
-            metadata["active_ranks"] = list(ctx.adapter.restart.active_ranks(self._config.active_ranks))
-            metadata["worker_speeds"] = None
         if self._disks.are_separate:
             metadata |= {"workers_on_all_disks": ctx.num_workers, "attempt": self._disks.attempt}
             metadata["is_partial"] = self._disks.are_partial

@@ -36,37 +36,8 @@ class StrategyChange:
         return f"after step {self.step}, {self.reason}; continuing with {self.strategy}"
 
 
-@dataclass(frozen=True, kw_only=True)
-class Restart:
-    """The decision to save a checkpoint after `step` steps, and to continue from it on fewer workers.
-
-    Attributes:
-        workers: Their indices among the workers that have trained so far.
-    """
-
-    step: int
-    workers: tuple[int, ...]
-    strategy: Strategy
-
-    def active_ranks(self, earlier: tuple[int, ...] | None) -> tuple[int, ...]:
-        """Return the new `Trainer.active_ranks`, given the `earlier` ones."""
-        if earlier is None:
-            return self.workers
-        return tuple(earlier[worker] for worker in self.workers)
-
-
 class ExchangeAdapter(Protocol):
-    """Creates one worker's step hooks in place of the strategy, and replaces their exchange when that is needed.
-
-    Attributes:
-        can_restart: Set by a loop that acts on `restart`.
-        restart: Once it is set, which happens on all workers in the same step, they must not take another one.
-        samples: Set by such a loop to this worker's number of samples in its last step.
-    """
-
-    can_restart: bool
-    restart: Restart | None
-    samples: int
+    """Creates one worker's step hooks in place of the strategy, and replaces their exchange when that is needed."""
 
     @property
     def chooser(self) -> str:
@@ -95,6 +66,6 @@ class ExchangeAdapter(Protocol):
 
 
 class AdapterFactory(Protocol):
-    """Creates a worker's adapter. It must be picklable. `first` replaces the strategy that was chosen at the start."""
+    """Creates a worker's adapter. It must be picklable."""
 
-    def __call__(self, ctx: Context, *, first: Strategy = ...) -> ExchangeAdapter: ...
+    def __call__(self, ctx: Context) -> ExchangeAdapter: ...

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from geartrain.core.shares import DataShardFn, split_global_batch
+from geartrain.core.splits import DataShardFn, split_global_batch
 
 if TYPE_CHECKING:
     from geartrain.core.task.definition import Task

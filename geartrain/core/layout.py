@@ -13,7 +13,7 @@ import numpy as np
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.module_patterns import matches_module
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 
 MeshAxes = tuple[str, ...]
 """Names of mesh axes."""

@@ -8,8 +8,9 @@ from dataclasses import replace
 
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.recipe import Recipe, recipe_differences
-from geartrain.core.shares import Capacity, divide, share_ranges
+from geartrain.core.splits import share_ranges
 from geartrain.elastic.review import review_clipping, review_learning_rates, review_replicas, review_updates
+from geartrain.elastic.shares import Capacity, divide
 
 _SMOOTHING_SECONDS = 10.0
 _DATASET_FIELD = re.compile(r"(length|checksum) of (the dataset|\w+_data)")

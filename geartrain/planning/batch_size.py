@@ -14,7 +14,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.core.shares import candidate_batch_sizes
+from geartrain.core.splits import candidate_batch_sizes
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import replace_options
 from geartrain.planning.predictor import Predictor

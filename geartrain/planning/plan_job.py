@@ -11,7 +11,7 @@ from geartrain.auto.layout_search.space import LAYOUTS_BY_FRAMEWORK, LayoutSearc
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.options import Option
 from geartrain.core.framework import EAGER, FrameworkSpec
-from geartrain.core.shares import DEFAULT_BATCH_PER_WORKER
+from geartrain.core.splits import DEFAULT_BATCH_PER_WORKER
 from geartrain.planning.batch_size import allowed_local_batch_sizes, default_lm_batch_size
 from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
 from geartrain.planning.job import JobConfig

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from geartrain.auto.layout_search.candidate import PlanCandidate
 from geartrain.auto.layout_search.request import LayoutRequest
-from geartrain.core.shares import candidate_batch_sizes
+from geartrain.core.splits import candidate_batch_sizes
 from geartrain.core.task.kind import TaskKind
 from geartrain.planning.settings import with_fused_loss
 from geartrain.simulator.cluster.spec import Cluster

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import geartrain as gt
 from geartrain.attach.attach import work_split
 from geartrain.common.errors import GeartrainError
-from geartrain.core.shares import share_ranges
+from geartrain.core.splits import share_ranges
 from tests.trainer.example_loops import (
     DATASET,
     INPUTS,
@@ -59,6 +59,26 @@ def test_under_auto_the_faster_worker_takes_more():
     (result, fast), (_, slow) = run(main)
     assert (fast, slow) == (9, 3)
     torch.testing.assert_close(result, epoch_loop(Unattached))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("slowdown", "shares"), [(1.02, [50, 50]), (3, [75, 25]), (1000, [99, 1])])
+def test_under_auto_a_fixed_cluster_divides_its_batch_once(slowdown, shares):
+    def main(ctx):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        sizes = []
+        with gt.attach("auto:exact=true", model, optimizer, ctx) as job:
+            for inputs in job.shard(torch.utils.data.DataLoader(torch.ones(6000, 1), batch_size=100)):
+                slow_rank = 1 if job.step < 10 else 0
+                ctx.clock.sleep(len(inputs) * (slowdown if ctx.rank == slow_rank else 1))
+                sizes.append(len(inputs))
+                optimizer.zero_grad()
+                model(inputs).square().mean().backward()
+                optimizer.step()
+        return sizes
+
+    assert list(run(main)) == [[50] * 5 + [share] * 55 for share in shares]
 
 
 @given(

@@ -174,18 +174,25 @@ def test_a_loop_with_its_own_strategy_logs_the_warning(caplog):
     assert "drift" in caplog.text
 
 
-def test_the_exchange_follows_a_link_that_slows_down():
+def test_a_loop_on_a_fixed_cluster_keeps_its_choice_when_a_link_slows_down():
     event = {"at": "20 s", "link": "machine-1", "action": "bandwidth 100 kbit/s"}
     cluster = cpu_cluster(1, "50 Mbit/s", "1 ms", events=[event])
-    (hooks, first), (_, second) = run_loop("auto", cluster, 80, is_iid=True, seconds=1.0)
-    (change,) = hooks.changes
-    assert change.step > 16 and change.effect != "exact"
+    (hooks, first), (_, second) = run_loop("auto", cluster, 40, is_iid=True, seconds=1.0)
+    assert hooks.chosen.effect == "exact" and not hooks.changes
     assert torch.equal(first, second)
+
+
+@pytest.mark.usefixtures("late_deadline")
+def test_a_run_that_drifts_keeps_all_its_workers():
+    result = train("auto", local_data=False, batch=256, cluster=cpu_cluster(1, "20 Mbit/s", "10 us"))
+    assert parse(result.chosen).effect == "local"
+    assert [parse(change.strategy) for change in result.changes] == [rule.FALLBACK]
+    assert len(result.nodes.ranks) == 2
 
 
 def test_an_elastic_loop_that_gains_nothing_from_a_second_node_leaves_it_on_standby(monkeypatch):
     monkeypatch.setattr(hook_dispatch, "num_collectives_started", lambda: 0)
-    monkeypatch.setattr("geartrain.core.shares.SpeedMeter.speed", 16.0)  # so a node takes 1 s alone
+    monkeypatch.setattr("geartrain.elastic.shares.SpeedMeter.speed", 16.0)  # so a node takes 1 s alone
     monkeypatch.setattr(StepTimer, "compute", 1.0)
     monkeypatch.setattr(StepTimer, "wait", 0.05)
 
@@ -214,9 +221,7 @@ def elastic_review(speeds, compute=1.0, wait=1.0):
         WorkerObservation(node=node, compute=compute, wait=wait, drift=None, model_bytes=1, memory=2**34, has_gpu=False)
         for node in speeds
     ]
-    return Review(
-        observations=observations, replica_size=1, is_elastic=True, batch=60, speeds=speeds, allows_standby=True
-    )
+    return Review(observations=observations, replica_size=1, batch=60, speeds=speeds, allows_standby=True)
 
 
 @pytest.mark.parametrize(("bandwidth", "standby"), [(1e9, []), (1.0, ["c"])])

@@ -12,8 +12,8 @@ import geartrain as gt
 from geartrain.auto import adaptive, rule
 from geartrain.auto.review import Proposal
 from geartrain.auto.step_timer import StepTimer
-from geartrain.core.shares import SpeedMeter
 from geartrain.elastic import replay
+from geartrain.elastic.shares import SpeedMeter
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes
 from tests.trainer.example_loops import Unattached, gan

@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from benchmarks.common.tasks import cpu_cluster
 from geartrain.auto import rule
 from geartrain.auto import run_choice as auto_choice
 from geartrain.auto.choice import choose
@@ -54,6 +55,19 @@ def test_unequal_hosts_get_shares_which_a_resumed_run_keeps(tmp_path):
     torch.testing.assert_close(weights(result), weights(plain))
     assert not any("auto" in note for note in plain.notes)  # it waits for a host, not for a link
     assert any("192 + 64" in note for note in train("auto", FAST, steps=4, out=tmp_path, resume=True).notes)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [{"node": "machine-1", "action": "slows to 0.2 for 1 h"}, {"link": "machine-1", "action": "bandwidth 1 Mbit/s"}],
+)
+def test_a_fixed_cluster_keeps_its_choice_and_its_shares_when_it_slows_down(event):
+    cluster = cpu_cluster(1, "1000 Gbit/s", "0 us", events=[{"at": "1 us", **event}])
+    result = train("auto", cluster, steps=24)
+    by_hand = train(result.chosen, cluster, steps=24)
+    assert not result.changes
+    assert result.timing.training_time == pytest.approx(by_hand.timing.training_time)
+    assert torch.equal(weights(result), weights(by_hand))
 
 
 def test_a_model_that_does_not_fit_is_trained_in_shards():

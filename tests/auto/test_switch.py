@@ -43,7 +43,7 @@ class ScriptedHooks(AdaptiveHooks):
     def _review_if_due(self):
         self._state.step += 1
         if self._state.step in self.script:
-            review = Review(observations=[], replica_size=1, is_elastic=False)
+            review = Review(observations=[], replica_size=1)
             self._change(parse(self.script[self._state.step]), "the test says so", review, step_seconds=None)
 
     @property
@@ -161,7 +161,7 @@ class Crash(Exception):
 
 @pytest.fixture
 def server(monkeypatch):
-    monkeypatch.setattr("geartrain.core.shares.SpeedMeter.speed", 1.0)  # so that no node stands by
+    monkeypatch.setattr("geartrain.elastic.shares.SpeedMeter.speed", 1.0)  # so that no node stands by
     monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args: None)  # `create_context` has joined
     with MemoryServer() as server:
         yield server

@@ -19,9 +19,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.core.shares import SpeedMeter
 from geartrain.elastic import replay
 from geartrain.elastic.node import JobNode
+from geartrain.elastic.shares import SpeedMeter
 from tests.fake_cuda import kernels
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
 

@@ -26,7 +26,7 @@ from torch import Tensor
 
 from geartrain.comm.collectives.p2p import Subgroup, as_subgroup
 from geartrain.comm.collectives.topology import power_of_two_ranks
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 
 
 def recursive_doubling_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.collectives.p2p import Subgroup, as_subgroup
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 
 
 def ring_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:

@@ -7,7 +7,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Literal
 
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 
 PartitionMode = Literal["even", "tensors"]
 

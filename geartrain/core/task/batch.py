@@ -15,7 +15,7 @@ from torch import Tensor
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat import tree_map
-from geartrain.core.shares import share_ranges, split_into_microbatches
+from geartrain.core.splits import share_ranges, split_into_microbatches
 
 SplitFn = Callable[[Any, int, int], Any]
 """Function from a collated batch, `start` and `stop` to the batch of the samples in that range."""

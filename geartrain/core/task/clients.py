@@ -16,7 +16,7 @@ from torch.utils.data import ConcatDataset, Subset
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.usercode.stack_frames import as_user_error
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.data_source import DataSource
 from geartrain.core.task.partition import (
     IID,

@@ -27,7 +27,7 @@ from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.core.model.analysis.model_blocks import find_blocks_without_tracing
 from geartrain.core.model.analysis.structure import Block
-from geartrain.core.shares import DEFAULT_BATCH_PER_WORKER
+from geartrain.core.splits import DEFAULT_BATCH_PER_WORKER
 from geartrain.core.task.batch import Batch, Batches, SplitFn
 from geartrain.core.task.client_batches import ClientBatches
 from geartrain.core.task.clients import datasets_of_clients, pooled_source

@@ -20,7 +20,7 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import hide_loader_worker_info
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.data_source import DataSource
 from geartrain.core.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed

@@ -19,7 +19,7 @@ from geartrain.common.progress import note_progress
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView, stream_skips_or_takes, stream_world_size
 from geartrain.common.typed_json import dump_tagged_json
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.data_source import DataSource
 from geartrain.core.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed
 from geartrain.core.task.rng import fork_rng, get_global_rng_state, seed_rng, set_global_rng_state

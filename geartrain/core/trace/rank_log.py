@@ -126,7 +126,6 @@ class RunRecord:
         lost: Cause of death of each worker that the run continued without. Its log is truncated or empty.
         incidents: Injected faults that occurred.
         notes: Caveats about the run.
-        earlier_logs: If the run has restarted on fewer workers, the steps of the workers before that.
     """
 
     engine: str
@@ -140,9 +139,3 @@ class RunRecord:
     lost: dict[int, str] = field(default_factory=dict)
     incidents: list[FaultEvent] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    earlier_logs: list[RankLog] = field(default_factory=list)
-
-    @property
-    def step_logs(self) -> list[RankLog]:
-        """The logs that together have all steps."""
-        return [*self.earlier_logs, *self.logs]

@@ -16,7 +16,7 @@ from geartrain.compare.conformance.claims import Claims
 from geartrain.core.optim.optimizer_scope import OptimizerScope
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.options.fields import Count
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.strategy import Paper, Requirements, Roles, Strategy, check_supports_meta
 from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
 from geartrain.core.task.rng import seed_rng

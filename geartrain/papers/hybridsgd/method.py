@@ -15,7 +15,7 @@ from geartrain.common.compute_accounting import add_simulated_op_time
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
 from geartrain.core.options.fields import Count, Range, RankCount
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.strategy import Paper, Roles, TrainingEffect
 from geartrain.core.strategy_api import Context, Task, Worker
 from geartrain.papers.shared.sparse_linear.strategy import SparseLinearStrategy

@@ -18,7 +18,7 @@ from geartrain.compare.conformance.claims import Claims
 from geartrain.core.optim.optimizer_scope import OptimizerScope
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.options.fields import Proportion
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.strategy import Paper, Requirements, Strategy, TrainingEffect
 from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
 from geartrain.papers.manycore_snn.network import SpikingNetwork

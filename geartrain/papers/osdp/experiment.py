@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from geartrain.core.shares import candidate_batch_sizes
+from geartrain.core.splits import candidate_batch_sizes
 from geartrain.papers.osdp.method import OSDP
 from geartrain.papers.shared.checks import claimed, gain
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable

@@ -12,7 +12,7 @@ from geartrain.common.errors import InsufficientMemoryError
 from geartrain.compare.conformance.claims import Claims, Equivalence
 from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import Count
-from geartrain.core.shares import candidate_batch_sizes
+from geartrain.core.splits import candidate_batch_sizes
 from geartrain.core.strategy import Paper
 from geartrain.papers.osdp.partial_replication import PartiallyReplicatedLayouts
 from geartrain.simulator.cluster.placement import Placement

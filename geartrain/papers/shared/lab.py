@@ -22,7 +22,7 @@ from geartrain.compare.parallel_map import parallel_map
 from geartrain.compare.single_run import execute_run
 from geartrain.compare.tuner import FAILED, TuningScore, tune_learning_rate
 from geartrain.core.results.run_result import RunResult
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 from geartrain.papers.shared.fingerprint import option_values, run_values, shorten, strategy_fingerprint, task_values
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.papers.shared.setups import with_state_on_device

@@ -7,7 +7,7 @@ from typing import Any
 
 import tomlkit
 
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import replace_options
 from geartrain.simulator.cluster import Cluster, load_cluster

@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike, NDArray
 from geartrain.common.compute_accounting import add_simulated_op_time, untimed
 from geartrain.common.errors import StrategyError
 from geartrain.core.options.fields import Count, Range
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.strategy import Paper, Requirements, TrainingEffect
 from geartrain.core.strategy_api import Batches, Context, Task, Worker
 from geartrain.papers.shared.shared_machine import SharedMachine

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 
 from geartrain.common.compute_accounting import add_simulated_op_time
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.strategy_api import Context, StrategyError, TaskWorker
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.worker import StepResult

@@ -11,10 +11,10 @@ from operator import add
 from geartrain.common.cache import IdentityKey
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost as OpCost
-from geartrain.core import shares
+from geartrain.core import splits
 from geartrain.core.gradients.bucket_plan import assign_buckets
 from geartrain.core.services import ServicePlacement
-from geartrain.core.shares import DataShardFn
+from geartrain.core.splits import DataShardFn
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement as Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
@@ -36,10 +36,10 @@ from geartrain.simulator.workload.spec import Workload as Workload
 
 
 def local_batch_sizes(
-    placement: Placement, batch: int, shard: DataShardFn = shares.one_data_shard_per_rank
+    placement: Placement, batch: int, shard: DataShardFn = splits.one_data_shard_per_rank
 ) -> list[int]:
     """Return the local batch sizes into which a global batch of `batch` samples is split."""
-    return shares.split_global_batch(batch, placement.nodes[: placement.num_workers], placement.speeds, shard)
+    return splits.split_global_batch(batch, placement.nodes[: placement.num_workers], placement.speeds, shard)
 
 
 def set_node_speeds(
@@ -169,7 +169,7 @@ def split_microbatches(placement: Placement, batch: int, count: int) -> Microbat
             f"num_microbatches={count}: a batch of {batch} gives a worker {max(batch_sizes)} sample(s), "
             f"too few for {count} micro-batches"
         )
-    return shares.microbatch_sizes(batch_sizes, count)
+    return splits.microbatch_sizes(batch_sizes, count)
 
 
 def accumulation_time(
@@ -236,7 +236,7 @@ def worker_throughputs(
     """Return each worker's samples per second on an equal split of the batch, without communication."""
     throughputs = []
     for rank in range(placement.num_workers):
-        samples = shares.even_split_size(batch, placement.num_workers, rank)
+        samples = splits.even_split_size(batch, placement.num_workers, rank)
         seconds = step_times(workload, placement.device(rank), samples, compute_model).total
         throughputs.append(samples * placement.speed(rank) / seconds)
     return throughputs

@@ -14,7 +14,7 @@ from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.core.layout import MeshAxes, ParallelLayout
-from geartrain.core.shares import even_split_size, split_proportionally
+from geartrain.core.splits import even_split_size, split_proportionally
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.host_work import host_resources_per_rank
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel

@@ -15,7 +15,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import OpCost
 from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.core.layout import ParallelLayout
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from geartrain.common.op_cost import OpCost
 from geartrain.core.layout import ParallelLayout, ShardedHead
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.simulator.graph.kernel_sharding import (
     find_matmul,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from geartrain.core.layout import CollectiveKind, MeshAxes
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 from geartrain.simulator.graph.kernel_sharding import is_matmul, shard_layer, shard_parameter
 from geartrain.simulator.graph.nodes import MeshCollective
 from geartrain.simulator.workload.spec import Kernel, Layer, ParameterSpec

@@ -11,7 +11,7 @@ import numpy as np
 from geartrain.common.errors import UnknownNameError
 from geartrain.common.options import Option
 from geartrain.core.services import SWITCH_NODE_INDEX
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.graph.framework_overhead import framework_comm_overheads

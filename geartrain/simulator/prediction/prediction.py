@@ -17,7 +17,7 @@ from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, rend
 from geartrain.common.table_format import build_table, choose_time_unit
 from geartrain.common.terminal_text import wrap_command, wrap_text
 from geartrain.common.units import format_memory, format_size
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 from geartrain.core.trace.run_files import pretty_json
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel

@@ -13,7 +13,7 @@ from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.parts import part_entry_points
 from geartrain.core.framework import FrameworkSpec
-from geartrain.core.shares import DEFAULT_BATCH_PER_WORKER
+from geartrain.core.splits import DEFAULT_BATCH_PER_WORKER
 from geartrain.core.strategy import Strategy
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME

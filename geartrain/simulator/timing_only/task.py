@@ -23,7 +23,7 @@ from geartrain.common.op_cost import OpCost
 from geartrain.common.torch_compat import post_accumulate_grad_hooks, without_dispatch_modes
 from geartrain.common.torch_compat.introspection import has_backward_hooks, has_forward_hooks
 from geartrain.core.model.analysis.structure import Block
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost

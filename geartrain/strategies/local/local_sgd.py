@@ -634,10 +634,6 @@ class LocalSGDHooks(StepHooks):
         elif self._ctx.elastic is not None and (self.pace is None or self.pace.is_step_required):
             for progress in self._progress.values():  # the node is on standby, so this step has a weight of 0
                 progress.num_steps += 1
-        elif self.pace is None and self._ctx.roster is None and not self._ctx.has_clients:
-            self._step_weight = 0.0  # on standby in a fixed cluster
-            for progress in self._progress.values():
-                progress.num_steps += 1
         self.after_step()
 
     @property

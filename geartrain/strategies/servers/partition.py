@@ -16,7 +16,7 @@ from geartrain.comm.gradients.shards import (
     tensor_indices_per_shard,
 )
 from geartrain.core.optim.optimizer_scope import OptimizerScope
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 
 if TYPE_CHECKING:
     from torch import nn

@@ -11,10 +11,11 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment
-from geartrain.core.shares import Capacity, divide, share_ranges, split_into_microbatches
+from geartrain.core.splits import share_ranges, split_into_microbatches
 from geartrain.core.task.splitting import has_coupled_loss, min_microbatch_size
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.training_step import HookedWorker
+from geartrain.elastic.shares import Capacity, divide
 
 if TYPE_CHECKING:
     from geartrain.trainer.loop.trainer import Trainer

@@ -26,7 +26,7 @@ from geartrain.core.context import Context
 from geartrain.core.gradients.backward import is_nonfinite
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.protocols import ExchangesPerJobStep
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.client_batches import ClientBatches
 from geartrain.core.task.sharded_batches import ShardedBatches

@@ -6,9 +6,9 @@ import math
 
 from geartrain.common.job_record import Report
 from geartrain.core.context import Context
-from geartrain.core.shares import SpeedMeter
 from geartrain.core.strategy import Strategy
 from geartrain.core.training_step import ComputedGradients
+from geartrain.elastic.shares import SpeedMeter
 
 _MAX_LOSSES_PER_PERIOD = 50
 """The reports are part of the job's record, which must stay small."""

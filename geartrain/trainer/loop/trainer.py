@@ -27,7 +27,7 @@ from geartrain.common.job_record import Event
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
-from geartrain.core.adaptation import AdapterFactory, Restart, StrategyChange
+from geartrain.core.adaptation import AdapterFactory, StrategyChange
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.context import Context
 from geartrain.core.elastic import RepeatStep, unsupported_strategy_error
@@ -38,7 +38,7 @@ from geartrain.core.protocols import (
 )
 from geartrain.core.recipe.description import check_worker_recipe
 from geartrain.core.services import ServicePlacement
-from geartrain.core.shares import describe_batch_split, split_global_batch
+from geartrain.core.splits import describe_batch_split, split_global_batch
 from geartrain.core.strategy import (
     OnLostWorker,
     Strategy,
@@ -63,7 +63,6 @@ from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Service, StepResult, Worker
 from geartrain.elastic.join import join_job
 from geartrain.trainer.callbacks import Callback
-from geartrain.trainer.loop.balancer import allow_fewer_microbatches, create_balancer
 from geartrain.trainer.loop.checkpointer import Checkpointer, TrainState
 from geartrain.trainer.loop.early_stopping import ReachedTarget, StoppingTargets
 from geartrain.trainer.loop.elastic_task import ElasticConfig, ElasticTaskLoop
@@ -82,7 +81,7 @@ from geartrain.trainer.loop.step_budget import StepBudget
 from geartrain.trainer.loop.step_reports import StepReports
 from geartrain.trainer.loop.step_runner import StepRunner
 from geartrain.trainer.loop.step_time import measure_step_times
-from geartrain.trainer.loop.work import Work, WorkSource
+from geartrain.trainer.loop.work import Work, WorkSource, allow_fewer_microbatches
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,7 +109,7 @@ class WorkerResult:
         resumed_from_step: Steps completed before resuming, or None if the run started from scratch.
         preempted_step: Steps completed when all workers saved and exited because the job was pre-empted, or None.
         job_losses, job_events: In an elastic job, those of its `JobHistory`.
-        changes, restart: See `ExchangeAdapter`.
+        changes: See `ExchangeAdapter`.
     """
 
     losses: list[float | None] = field(default_factory=list)
@@ -134,7 +133,6 @@ class WorkerResult:
     job_losses: dict[int, float] = field(default_factory=dict)
     job_events: list[Event] = field(default_factory=list)
     changes: list[StrategyChange] = field(default_factory=list)
-    restart: Restart | None = None
 
     @property
     def final_loss(self) -> float | None:
@@ -169,9 +167,7 @@ class Trainer:
             the global batches do not depend on who trains.
         worker_speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
         measures_speeds: Whether the workers measure their speeds before they train, instead of `worker_speeds`.
-        adapts_shares: Whether they keep measuring, and divide the batch again when speeds change; see `Balancer`.
         create_adapter: Given if the exchange of `strategy` may be replaced during the run.
-        can_restart: Whether the caller acts on `WorkerResult.restart`. That needs `checkpoints`.
         num_clients: See `plan_clients`.
         task_label: The task with its options, which must match on resume. Defaults to the task's name.
         weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
@@ -208,9 +204,7 @@ class Trainer:
     stream_shards: int | None = None
     worker_speeds: Sequence[float] | None = None
     measures_speeds: bool = False
-    adapts_shares: bool = False
     create_adapter: AdapterFactory | None = None
-    can_restart: bool = False
     num_clients: int = 0
     task_label: str = ""
     weights_folder: Path | None = None
@@ -325,8 +319,6 @@ class Trainer:
         if self.elastic is not None:
             join_job(ctx, self.elastic.invite, self.elastic.timeout)
         ctx.adapter = None if self.create_adapter is None else self.create_adapter(ctx)
-        if ctx.adapter is not None:
-            ctx.adapter.can_restart = self.can_restart
         with collect_optimizers() as optimizers:
             participant = worker or ctx.bind(self.strategy, self.task)
         check_eval_mode(self.strategy, participant, optimizers)
@@ -516,9 +508,8 @@ class _WorkerLoop:
         trainer = self._trainer
         worker = self._worker
         if ctx.elastic is None:
-            allow_fewer_microbatches(trainer, ctx, worker, self._batch_sizes)
-            balancer = create_balancer(trainer, ctx, worker, self._batches, self._batch_sizes)
-            return WorkSource(trainer.steps, worker, self._batches, rounds, balancer)
+            allow_fewer_microbatches(ctx, trainer.strategy, trainer.task, worker, trainer.batch, self._batch_sizes)
+            return WorkSource(trainer.steps, worker, self._batches, rounds)
         if not (ctx.elastic.has_membership and isinstance(worker, HookedWorker)):
             raise unsupported_strategy_error(trainer.strategy)
         assert isinstance(self._batches, JobBatches), "see `make_worker_batches`"
@@ -582,19 +573,13 @@ class _WorkerLoop:
         if is_finite and "preemption" in requested:
             self._work_source.raise_if_lost(is_saved=self._checkpointer.is_enabled)
             preempted_step = self._work_source.completed_steps
-        elif is_finite and self._restart is not None and requested.isdisjoint({"stop", "target"}):
-            return replace(self._result({}, first_step, None), restart=self._restart)
         elif is_finite:
             metrics = self._finish()
         return self._result(metrics, first_step, preempted_step)
 
-    @property
-    def _restart(self) -> Restart | None:
-        return None if self._adapter is None else self._adapter.restart
-
     def _should_stop(self, requested: set[RequestKind]) -> bool:
         stop_requests = requested - {"checkpoint", "reserve"}
-        return bool(stop_requests) or self._history.nonfinite_step is not None or self._restart is not None
+        return bool(stop_requests) or self._history.nonfinite_step is not None
 
     def _get_work(self) -> Work:
         # The step begins first, because getting work can take time and draw random numbers.
@@ -608,8 +593,6 @@ class _WorkerLoop:
     def _step(self, work: Work) -> StepResult:
         result = self._runner.run(work)
         self._work_source.finish_work()
-        if self._adapter is not None:
-            self._adapter.samples = result.samples
         self._complete_before_pause(work.step)
         return self._runner.end(work.step, result, self._clock)
 
@@ -635,8 +618,6 @@ class _WorkerLoop:
         requested = self._reporter.take_due_requests(step)
         if self._work_source.has_left:
             requested.add("preemption")
-        if self._restart is not None and "target" not in requested:
-            requested.add("checkpoint")
         return requested
 
     def _complete_before_pause(self, step: int) -> None:

@@ -5,20 +5,24 @@ The `WorkSource` owns the position in the job, the data loader and the membershi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from geartrain.checkpoint.manager import CheckpointManager
+from geartrain.core.context import Context
 from geartrain.core.protocols import (
     EndsEarly,
 )
-from geartrain.core.shares import describe_batch_split
+from geartrain.core.splits import split_global_batch
+from geartrain.core.strategy import Strategy
 from geartrain.core.task.batch import Batches
+from geartrain.core.task.definition import Task
 from geartrain.core.task.sharded_batches import ShardedBatches
+from geartrain.core.task.splitting import may_communicate
+from geartrain.core.task_worker import TaskWorker
 from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.callbacks import StepMetrics
-from geartrain.trainer.loop.balancer import Balancer
 from geartrain.trainer.loop.job_history import JobHistory
 from geartrain.trainer.loop.rounds import Rounds
 
@@ -47,7 +51,6 @@ class WorkSource:
 
     Args:
         steps: The length of the job.
-        balancer: Adapts the shares to the speeds of the workers. Without one, they never change.
 
     Attributes:
         completed_steps: The number of committed steps, which is also the index of the next one.
@@ -58,14 +61,11 @@ class WorkSource:
     waits_for_lost_workers = True
     job_history: JobHistory | None = None
 
-    def __init__(
-        self, steps: int, worker: Worker, batches: Batches, rounds: Rounds, balancer: Balancer | None = None
-    ) -> None:
+    def __init__(self, steps: int, worker: Worker, batches: Batches, rounds: Rounds) -> None:
         self._steps = steps
         self._early_ending_worker = worker if isinstance(worker, EndsEarly) else None
         self._batches = batches
         self._rounds = rounds
-        self._balancer = balancer
         self.completed_steps = 0
 
     def start(self, first_step: int) -> None:
@@ -84,10 +84,6 @@ class WorkSource:
     def get_work(self) -> Work:
         """Return this worker's part of the next step. This may change the members, and so communicate."""
         step = self.completed_steps
-        if self._balancer is not None:
-            self._balancer.begin_step(step)
-            if self._balancer.stands_by:
-                return Work(step=step, batches=None, is_member=True)
         trains = self._rounds.begin_step(step)
         return Work(step=step, batches=self._batches if trains else None, is_member=self._rounds.is_member)
 
@@ -127,10 +123,7 @@ class WorkSource:
 
     def notes(self) -> list[str]:
         """Return remarks for the user on who took part."""
-        balancer = self._balancer
-        if balancer is None or not balancer.num_changes:
-            return []
-        return [f"after {balancer.num_changes} change(s) of speed, {describe_batch_split(balancer.shares)}"]
+        return []
 
     def prepare_checkpoint(self) -> None:
         """Bring absent workers up to date. All workers call this before they collect any state."""
@@ -149,3 +142,24 @@ class WorkSource:
             self._rounds.load_state_dict(state["rounds"])
         else:
             self._rounds.load_other_layout(checkpoint_manager.read_client_states())
+
+
+def allow_fewer_microbatches(
+    ctx: Context, strategy: Strategy, task: Task, worker: Worker, batch: int, shares: Sequence[int] | None
+) -> None:
+    """If the shares are unequal, let a worker with fewer samples than `num_microbatches` run them one by one.
+
+    Args:
+        batch, shares: The global batch size, and each worker's part of it. None stands for an even split.
+    """
+    count = strategy.num_microbatches or 1
+    if count == 1 or not isinstance(worker, TaskWorker) or not strategy.can_skip_steps:
+        return
+    if shares is None:
+        shares = split_global_batch(batch, range(ctx.num_workers))
+        if count > max(shares):  # the step reports this mistake
+            return
+    if shares[ctx.rank] >= count:
+        return
+    if ctx.uses_meta_tensors or not may_communicate(task, worker.model):
+        worker.allows_fewer_microbatches = True

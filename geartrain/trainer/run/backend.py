@@ -47,7 +47,7 @@ class Resolution:
         standby_steps: For how long this node of an elastic job leaves the work to the others.
         speeds: The speed of each node, to which its share of the batch is proportional. None for an even split.
         measures_speeds: Whether the workers measure those speeds when they start.
-        adapts_shares, create_adapter: See `Trainer`.
+        create_adapter: See `Trainer`.
         saves_speeds: Whether checkpoints keep `speeds`, so that a resumed run splits its batches in the same way.
         choice: What `auto` has chosen and why, as lines of text by label. Empty for other strategies.
         forecast: What `auto` expects of that choice.
@@ -59,7 +59,6 @@ class Resolution:
     standby_steps: int = 0
     speeds: tuple[float, ...] | None = None
     measures_speeds: bool = False
-    adapts_shares: bool = False
     create_adapter: AdapterFactory | None = None
     saves_speeds: bool = False
     choice: dict[str, str] = field(default_factory=dict)

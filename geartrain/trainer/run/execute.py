@@ -33,7 +33,6 @@ from geartrain.checkpoint.final_model import (
     read_final_weights,
 )
 from geartrain.checkpoint.frozen import omitted_checksums
-from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import ConfigurationError, NodeRefusedError, RunError
 from geartrain.common.options import Option
@@ -64,10 +63,10 @@ from geartrain.core.trace.step_times import mean_step_samples
 from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.core.trace.trace_limit import MAX_TRACE_ENTRIES, traced_part
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch
-from geartrain.trainer.loop.trainer import Trainer, WorkerResult
+from geartrain.trainer.loop.trainer import Trainer, WorkerResult, check_finished
 from geartrain.trainer.progress import open_progress_display
 from geartrain.trainer.run.backend import Backend
-from geartrain.trainer.run.callbacks import RunCallbacks
+from geartrain.trainer.run.callbacks import RunCallbacks, relay_from_first_worker
 from geartrain.trainer.run.choice import format_choice
 from geartrain.trainer.run.config_file import CONFIG_FILE
 from geartrain.trainer.run.extensions import hint_notes
@@ -87,7 +86,6 @@ from geartrain.trainer.run.node_disks import collect_weights, copy_to_standby_di
 from geartrain.trainer.run.options import RunOptions
 from geartrain.trainer.run.preparation import PreparedRun, describe_run, prepare_training
 from geartrain.trainer.run.rank_agreement import check_same
-from geartrain.trainer.run.restart import run_with_restart
 from geartrain.trainer.run.resume import CHECKPOINT_DIR, HISTORY_FILE, describe_interruption, recover_history
 from geartrain.trainer.run.run import BaseRun
 from geartrain.trainer.run.startup import Startup
@@ -397,11 +395,9 @@ def run_ranks(
                 weights_folder=(weights_parent / WEIGHTS_DIR).absolute().with_name(name),
                 target_weights_folder=weights_parent.absolute() / TARGET_WEIGHTS_DIR,
             )
-        if trainer.create_adapter is not None and trainer.elastic is None:
-            trainer = _allow_restart(launch, trainer, options, stack)
         try:
             # Inside the block, so that unfinished weights never replace earlier ones.
-            trainer, record = run_with_restart(run, trainer, backend)
+            record = _run_to_end(launch, trainer, backend)
             _copy_models_to_standby_nodes(launch, trainer, options)
         except BaseException:
             weights = trainer.weights_folder
@@ -415,18 +411,13 @@ def run_ranks(
     return record
 
 
-def _allow_restart(launch: LaunchedJob, trainer: Trainer, options: RunOptions, stack: ExitStack) -> Trainer:
-    """Return `trainer` with a folder for the checkpoint of a restart. A temporary one lasts until `stack` closes."""
-    checkpoints = trainer.checkpoints
-    if checkpoints is None:
-        if trainer.disks.are_separate or launch.num_machines == 1:
-            folder = _temporary_folder(launch, trainer.disks, stack)
-        elif options.out is not None:
-            folder = options.out
-        else:  # a comparison on several machines, which are not known to share any folder
-            return trainer
-        checkpoints = CheckpointConfig(folder=folder / CHECKPOINT_DIR)
-    return replace(trainer, checkpoints=replace(checkpoints, on_request=True), can_restart=True)
+def _run_to_end(launch: LaunchedJob, trainer: Trainer, backend: Backend) -> RunRecord:
+    with relay_from_first_worker(launch, trainer) as connected:
+        record = backend.run_ranks(replace(connected, disks=trainer.disks.select(trainer.active_ranks)))
+    with launch.together():
+        if launch.rank == 0 or record.interrupted:
+            check_finished(record)
+    return record
 
 
 def _copy_models_to_standby_nodes(launch: LaunchedJob, trainer: Trainer, options: RunOptions) -> None:

@@ -25,11 +25,11 @@ def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakd
     steps = finished[-1] + 1 if finished else result.steps  # the log of a resumed run may lack the earlier steps
     result = result.replace(steps=steps)
     result = result.with_quality(
-        losses=result.quality.losses | global_losses(record.step_logs),
-        strategy_metrics=mean_strategy_metrics(record.step_logs, result.quality.strategy_metrics),
+        losses=result.quality.losses | global_losses(record.logs),
+        strategy_metrics=mean_strategy_metrics(record.logs, result.quality.strategy_metrics),
     )
     result = result.with_timing(
-        loss_times=_loss_times(record.step_logs), training_time=_training_time(record.step_logs), virtual=record.virtual
+        loss_times=_loss_times(record.logs), training_time=_training_time(record.logs), virtual=record.virtual
     )
     result = result.with_traffic(
         cumulative_bytes=_cumulative_bytes(record, breakdown), link_bytes=record.link_bytes, emulation=record.emulation
@@ -72,10 +72,10 @@ def with_untraced_steps(result: RunResult, record: RunRecord) -> RunResult:
     finished = [entry.step + 1 for entry in _worker_steps(record.logs) if entry.end >= entry.begin]
     result = result.replace(steps=max(finished, default=result.steps), notes=(*result.notes, note))
     result = result.with_quality(
-        losses=result.quality.losses | global_losses(record.step_logs),
-        strategy_metrics=mean_strategy_metrics(record.step_logs, result.quality.strategy_metrics),
+        losses=result.quality.losses | global_losses(record.logs),
+        strategy_metrics=mean_strategy_metrics(record.logs, result.quality.strategy_metrics),
     )
-    return result.with_timing(loss_times=_loss_times(record.step_logs), training_time=_training_time(record.step_logs))
+    return result.with_timing(loss_times=_loss_times(record.logs), training_time=_training_time(record.logs))
 
 
 def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
@@ -165,10 +165,10 @@ def _loss_times(logs: Sequence[RankLog]) -> dict[int, float]:
 
 def with_evaluation_times(result: RunResult, record: RunRecord) -> RunResult:
     """Add `RunResult.timing.evaluation_times`. If workers drift apart, they differ much from the `loss_times`."""
-    origin = min((entry.begin for entry in _worker_steps(record.step_logs)), default=0.0)
+    origin = min((entry.begin for entry in _worker_steps(record.logs)), default=0.0)
     times: dict[int, float] = {}
     needs_all_workers = result.setup.effect in ("local", "gossip")  # for the mean of their models
-    for log in reversed(record.step_logs):  # the lowest live worker evaluates, so its times are written last
+    for log in reversed(record.logs):  # the lowest live worker evaluates, so its times are written last
         for entry in _worker_steps([log]):
             if entry.step + 1 in result.quality.evaluations and entry.end >= entry.begin:
                 time = entry.end - entry.values.get("paused_seconds", 0.0) - origin

@@ -138,7 +138,6 @@ def prepare(
         stream_shards=None if resolution.active_ranks is None else run.workers,
         worker_speeds=resolution.speeds,
         measures_speeds=resolution.measures_speeds,
-        adapts_shares=resolution.adapts_shares,
         create_adapter=resolution.create_adapter,
         num_clients=0 if startup.checkpoint is None else _saved_clients(startup.checkpoint, task),
         elastic=elastic,

@@ -11,7 +11,7 @@ from geartrain.comm.collectives.registry import get_all_reduce
 from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.comm.collectives.tree import tree_broadcast, tree_reduce
 from geartrain.core.context import Context
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 from geartrain.simulator.network.p2p_collectives import P2P_ALGORITHMS
 
 

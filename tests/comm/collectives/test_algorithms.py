@@ -8,7 +8,7 @@ import torch
 from geartrain.comm.collectives.registry import ALL_REDUCES, get_all_reduce
 from geartrain.comm.collectives.topology import build_hierarchy
 from geartrain.common.errors import UnknownNameError
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.network.collectives import plan_collective

@@ -10,7 +10,7 @@ from geartrain.comm.collectives.ring import (
     reduce_scatter_in_place,
     ring_all_reduce,
 )
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 

@@ -20,7 +20,7 @@ from geartrain.core.gradients.buckets import (
     trainable_parameters,
 )
 from geartrain.core.gradients.task_backward import TaskBackward
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 from geartrain.core.task.batch import Batch
 from geartrain.core.task.definition import Task
 

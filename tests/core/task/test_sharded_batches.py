@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geartrain.common.errors import TaskError
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.data_source import DataSource
 from geartrain.core.task.sharded_batches import ShardedBatches
 

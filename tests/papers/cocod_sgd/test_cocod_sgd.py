@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.core.shares import split_proportionally
+from geartrain.core.splits import split_proportionally
 from geartrain.simulator.cluster import Overrides
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.cluster.placement import Placement

@@ -20,7 +20,7 @@ from geartrain.checkpoint import writer
 from geartrain.common.errors import ConfigurationError, PreemptedError
 from geartrain.compare.conformance import preflight
 from geartrain.simulator.runs import stage_memory
-from tests.trainer.run.chosen_ranks import choosing_ranks, restarting_on
+from tests.trainer.run.chosen_ranks import choosing_ranks
 
 RANK = int(os.environ["RANK"])
 INPUTS = torch.linspace(-1, 1, 512).view(64, 8).sin()
@@ -184,20 +184,6 @@ def different_weights():
     return results
 
 
-def restart(size):
-    """The last node takes over during the run, and the first one keeps its callback."""
-    logged = []
-    with restarting_on(size - 1):
-        callbacks = [lambda metrics: logged.append(metrics.step)]
-        result = train("restart", "abc", "auto", 20, checkpoint_every=100, callbacks=callbacks, log_every=1)
-    expected = gt.train(make_task(), strategy="ddp", steps=20, batch=8)
-    assert len(result.nodes.ranks) == 1
-    assert RANK != 0 or logged == list(range(1, 21))
-    torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict())
-    resumed = train("restart", "abc", "auto", 21)
-    assert (resumed.resumed_from, len(resumed.nodes.ranks), len(resumed.quality.losses)) == (20, 1, 21)
-
-
 def standby():
     """The first node does not train, and its callback stops the others."""
     size = int(os.environ["WORLD_SIZE"])
@@ -216,7 +202,6 @@ def standby():
     assert len(resumed.nodes.ranks) == size - 1
     torch.testing.assert_close(resumed.best_model.state_dict(), resumed.model.state_dict())
     whole = train("whole", ["shared"] * size, "ddp", 8)
-    restart(size)
     return {"logged": logged, "resumed": summary(resumed), "whole": summary(whole)}
 
 

@@ -28,7 +28,7 @@ from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.side_effects import override_attributes
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.options.fields import Count
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.strategy import Requirements, Roles, Strategy
 from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
 from geartrain.core.sync.initial_sync import check_same_weights

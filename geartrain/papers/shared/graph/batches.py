@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.papers.shared.graph.data import GraphSource, NodeGraph
 

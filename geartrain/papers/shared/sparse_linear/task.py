@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from geartrain.common.errors import TaskError, UnknownNameError
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
 from geartrain.core.task.kind import TaskKind

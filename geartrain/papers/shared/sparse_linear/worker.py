@@ -15,7 +15,7 @@ from torch import Tensor
 from geartrain.common.compute_accounting import add_simulated_op_time
 from geartrain.common.op_cost import OpCost
 from geartrain.core.optim.optimizer_step import OptimizerStep
-from geartrain.core.shares import shard_range
+from geartrain.core.splits import shard_range
 from geartrain.core.strategy_api import Batches, Context, StepResult, StrategyError, Task, Worker
 from geartrain.papers.shared.optional_imports import import_from_extra
 from geartrain.papers.shared.sparse_linear.data import LabeledMatrix

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from geartrain.common.errors import StrategyError
-from geartrain.core.shares import even_split_offsets
+from geartrain.core.splits import even_split_offsets
 
 NUM_LOSS_SUMS = 3
 LOSS_SUMS_BYTES = 8 * NUM_LOSS_SUMS

@@ -6,7 +6,7 @@ Source: Wu et al., PaRO (2023, arXiv 2310.06003), where overlapping the two leve
 from __future__ import annotations
 
 from geartrain.core.layout import CollectiveKind, MeshAxes, ParallelLayout
-from geartrain.core.shares import even_split_size
+from geartrain.core.splits import even_split_size
 
 
 def two_level_phases(kind: CollectiveKind, axes: MeshAxes) -> list[tuple[CollectiveKind, MeshAxes]]:

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geartrain.core.shares import Capacity, SpeedMeter, divide, share_ranges
+from geartrain.core.splits import share_ranges
+from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 SPEEDS = st.floats(0.01, 100)
 CAPACITIES = st.builds(Capacity, speed=st.none() | SPEEDS, minimum=st.integers(1, 8))
