@@ -56,7 +56,6 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.drift import DRIFT_LIMIT, DriftMonitor, min_window_steps
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.trainer.loop.roster import Roster
 from geartrain.trainer.run.choice import format_decision
 
 logger = logging.getLogger(__name__)
