@@ -6,9 +6,9 @@ workers would skip, and then miss an exchange. So three of its public methods ar
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -21,23 +21,45 @@ from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 
-if TYPE_CHECKING:
-    from geartrain.attach.registry import AttachedLoopRegistry
+
+class ScaledLoop(Protocol):
+    """An attached loop, as far as it follows a scaler.
+
+    Attributes:
+        scaler_view: What the scaler gets in place of the optimizer, if the strategy controls the step.
+    """
+
+    scaler_view: Optimizer | None
+
+    def on_loss_scaled(self, scaler: GradScaler) -> None: ...
+
+    def before_unscale(self, optimizer: Optimizer) -> None: ...
+
+    def step_with_scaler(self, scaler: GradScaler, optimizer: Optimizer, scaler_step: Callable[[], Any]) -> Any: ...
 
 
 class GradScalerHooks:
-    """Reports the calls of all enabled scalers to the attached `loops`, until `remove` is called."""
+    """Reports the calls of all enabled scalers to the attached loops, until `remove` is called.
 
-    def __init__(self, loops: AttachedLoopRegistry) -> None:
+    Args:
+        find_loop: Returns the loop that an optimizer belongs to, or None.
+        loops_of_this_thread: Returns the loops that the calling thread has attached.
+    """
+
+    def __init__(
+        self,
+        find_loop: Callable[[Optimizer], ScaledLoop | None],
+        loops_of_this_thread: Callable[[], Iterable[ScaledLoop]],
+    ) -> None:
         self._originals: dict[str, Any] = {}
 
         def scale(scaler: GradScaler, outputs: Any) -> Any:
-            for loop in loops.loops_of_this_thread():
+            for loop in loops_of_this_thread():
                 loop.on_loss_scaled(scaler)
             return self._originals["scale"](scaler, outputs)
 
         def unscale_(scaler: GradScaler, optimizer: Optimizer) -> None:
-            loop = loops.find_loop(optimizer)
+            loop = find_loop(optimizer)
             if loop is not None and scaler.is_enabled():
                 loop.before_unscale(optimizer)
                 # A scaler tells optimizers apart by identity, and would unscale again when it steps our wrapper.
@@ -45,7 +67,7 @@ class GradScalerHooks:
             self._originals["unscale_"](scaler, optimizer)
 
         def step(scaler: GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-            loop = loops.find_loop(optimizer)
+            loop = find_loop(optimizer)
             if loop is None or not scaler.is_enabled():
                 return self._originals["step"](scaler, optimizer, *args, **kwargs)
             scaler_step = partial(self._originals["step"], scaler, loop.scaler_view or optimizer, *args, **kwargs)

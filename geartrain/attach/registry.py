@@ -3,20 +3,32 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
 
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from geartrain.attach.grad_scaler import GradScalerHooks
+from geartrain.attach.grad_scaler import GradScalerHooks, ScaledLoop
 from geartrain.attach.wrappers import is_parallel_wrapper, wrapped_after_attach_error
 from geartrain.core.gradients.backward import optimizer_parameters
 
-if TYPE_CHECKING:
-    from geartrain.attach.hook_dispatch import HookDispatcher
+
+class AttachedLoop(ScaledLoop, Protocol):
+    """What PyTorch's global hooks report to a loop. `HookDispatcher` implements it.
+
+    Attributes:
+        thread: The thread that has attached the loop.
+        on_loss, on_clip: See `LoopCallHooks`.
+    """
+
+    thread: threading.Thread
+    on_loss: Callable[[Tensor], None]
+    on_clip: Callable[[str], None]
+
+    def on_other_optimizer_step(self, optimizer: Optimizer) -> None: ...
 
 
 class AttachedLoopRegistry:
@@ -28,28 +40,28 @@ class AttachedLoopRegistry:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._loops: dict[int, HookDispatcher] = {}
+        self._loops: dict[int, AttachedLoop] = {}
         self._hooks: list[Any] = []
 
     def __contains__(self, obj: object) -> bool:
         return id(obj) in self._loops
 
-    def find_loop(self, obj: object) -> HookDispatcher | None:
+    def find_loop(self, obj: object) -> AttachedLoop | None:
         """Return the loop that an optimizer, parameter or context belongs to, or None."""
         return self._loops.get(id(obj))
 
-    def loops_of_this_thread(self) -> set[HookDispatcher]:
+    def loops_of_this_thread(self) -> set[AttachedLoop]:
         """Return the loops that the calling thread has attached."""
         with self._lock:
             return {loop for loop in self._loops.values() if loop.thread is threading.current_thread()}
 
-    def register(self, loop: HookDispatcher, objects: Iterable[object]) -> None:
+    def register(self, loop: AttachedLoop, objects: Iterable[object]) -> None:
         """Register `loop` as the owner of `objects`."""
         with self._lock:
             if not self._hooks:
                 self._hooks.append(register_optimizer_step_pre_hook(self._on_optimizer_step))
                 self._hooks.append(register_module_module_registration_hook(self._on_submodule_registered))
-                self._hooks.append(GradScalerHooks(self))
+                self._hooks.append(GradScalerHooks(self.find_loop, self.loops_of_this_thread))
             for obj in objects:
                 self._loops[id(obj)] = loop
 
@@ -69,7 +81,7 @@ class AttachedLoopRegistry:
         for loop in self.loops_of_this_thread():
             loop.on_clip(limit)
 
-    def unregister(self, loop: HookDispatcher) -> None:
+    def unregister(self, loop: AttachedLoop) -> None:
         """Remove `loop` when its job ends."""
         with self._lock:
             self._loops = {key: other for key, other in self._loops.items() if other is not loop}

@@ -23,7 +23,7 @@ from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.common.errors import StrategyError
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import BucketLayout, trainable, trainable_parameters
-from geartrain.core.hooks import StepHooks, TrainingLoop
+from geartrain.core.hooks import StepHooks, TrainingLoop, WorkerGroups
 from geartrain.core.membership import Members, Membership, ReplayableState, SharedState
 from geartrain.core.strategy import Strategy
 from geartrain.strategies.local.fragment import load_inner_state_dict
@@ -169,7 +169,7 @@ class SwitchingHooks(StepHooks):
     def replica_tensors(self) -> list[Tensor]:
         return self._hooks.replica_tensors()
 
-    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+    def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
         return self._hooks.gradient_group(ctx)
 
     def signal_nonfinite_loss(self, parameter: nn.Parameter, value: Tensor) -> None:

@@ -28,7 +28,6 @@ from geartrain.core.membership import AllWorkers, Members, Membership, MemberSou
 
 if TYPE_CHECKING:
     from geartrain.core.adaptation import ExchangeAdapter
-    from geartrain.core.strategy import Strategy
     from geartrain.core.task.definition import Task
     from geartrain.core.worker import Service, Worker
 
@@ -84,6 +83,12 @@ class BackgroundTask(ABC):
     @abstractmethod
     def join(self) -> None:
         """Wait for the task to finish, and re-raise its exception if it failed."""
+
+
+class WorkerFactory(Protocol):
+    """A `Strategy`, as far as `Context.bind` needs it."""
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service: ...
 
 
 class Context(ABC):
@@ -152,7 +157,7 @@ class Context(ABC):
         """Whether a round may have other members than the `num_workers` workers, even if there is only one of those."""
         return self.roster is not None or self.elastic is not None
 
-    def bind(self, strategy: Strategy, task: Task) -> Worker | Service:
+    def bind(self, strategy: WorkerFactory, task: Task) -> Worker | Service:
         """Create this rank's worker or service with `Strategy.bind`. A timing-only run may substitute its own."""
         return strategy.bind(self, task)
 

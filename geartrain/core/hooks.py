@@ -20,13 +20,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import BucketLayout
 from geartrain.core.pace import Pace
 from geartrain.core.stateful import Stateful
@@ -79,6 +78,15 @@ class TaskLoop(TrainingLoop):
     loss_weight: Callable[[], tuple[float, float]] = lambda: (1.0, 1.0)
     agree_on_overflow: Callable[[Tensor, dist.ProcessGroup], None] = lambda loss, group: None
     release_gradients: Callable[[], None] = lambda: None
+
+
+class WorkerGroups(Protocol):
+    """The process groups of a `Context`, from which `StepHooks.gradient_group` chooses."""
+
+    num_workers: int
+    workers: dist.ProcessGroup
+
+    def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None: ...
 
 
 class StepHooks(Stateful):
@@ -136,7 +144,7 @@ class StepHooks(Stateful):
         """The usual number of steps between two rounds, which pay for that comparison."""
         return 1
 
-    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+    def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
         """Return the ranks whose gradients make up one update, or None if each worker applies its own.
 
         These ranks share the float16 loss scale and the item count, such as tokens, that normalizes the loss.

@@ -31,7 +31,7 @@ from geartrain.core.gradients.buckets import (
     trainable_parameters,
 )
 from geartrain.core.gradients.finite import BufferGuard
-from geartrain.core.hooks import TaskLoop, TrainingLoop
+from geartrain.core.hooks import TaskLoop, TrainingLoop, WorkerGroups
 from geartrain.core.membership import Members
 from geartrain.core.optim.hyperparameters import sgd_momentum
 from geartrain.core.sync.gradient_sync import BucketExchange, GradientSyncHooks
@@ -190,7 +190,7 @@ class DDPHooks(GradientSyncHooks):
                     history.setdefault(parameter, []).append(part)
         return history
 
-    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+    def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
         if self._members_can_change:  # A collective outside of the round would wait for a lost worker.
             return None
         if self._delay is None:

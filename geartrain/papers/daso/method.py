@@ -20,6 +20,7 @@ from geartrain.compare.conformance.claims import Equivalence
 from geartrain.compare.conformance.local_claims import LocalSGDClaims
 from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.core.gradients.buckets import Bucket, bucket_layouts, trainable_parameters
+from geartrain.core.hooks import WorkerGroups
 from geartrain.core.options.fields import Count, Size
 from geartrain.core.strategy import Paper
 from geartrain.core.strategy_api import Context, GradientSyncHooks, NoOpHooks, StepHooks, TrainingLoop
@@ -322,7 +323,7 @@ class DASOHooks(LocalSGDHooks):
 
     # --- gradients within the node ------------------------------------------------------------------------------------
 
-    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+    def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
         return self._gradients.group
 
     @repeatable_hook

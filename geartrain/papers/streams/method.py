@@ -22,6 +22,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.compare.conformance.claims import Claims, Equivalence
 from geartrain.core.gradients.buckets import bucket_layouts, trainable_parameters
+from geartrain.core.hooks import WorkerGroups
 from geartrain.core.options.fields import AccumulationOptions, Positive
 from geartrain.core.strategy import OnLostWorker, Paper, Strategy
 from geartrain.core.strategy_api import (
@@ -325,7 +326,7 @@ class StreamsHooks(GradientSyncHooks):
             return make_grad_reducer(self._ctx, "native", overlap=False)
         return _GossipGradientExchange(self._ctx, self._strategy.graph, self._strategy.rounds)
 
-    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+    def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
         if self._models_differ:
             return None
         return ctx.workers

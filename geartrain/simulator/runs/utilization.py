@@ -52,7 +52,7 @@ def _cluster_with_known_devices(run: Run) -> Cluster | None:
 
 
 def _samples_have_one_shape(task: Task, batch: int) -> bool:
-    """Return whether the traced step stands for all steps. It does not if each batch is padded to its longest."""
+    """Return whether all batches have the same shape. They do not if each is padded to its longest sample."""
     if task.kind and task.kind.exclusive:
         return False
     with fork_rng(0):

@@ -17,10 +17,9 @@ from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import Store, add_group_to_world, make_local_store, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
-from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
+from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue, WorkerFactory
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.services import ServicePlacement
-from geartrain.core.strategy import Strategy
 from geartrain.core.sync.requests import saves_on_preemption
 from geartrain.core.task.definition import Task
 from geartrain.core.task.rng import including_generator_of
@@ -314,7 +313,7 @@ class SimulatedContext(Context):
     def has_own_gpu(self) -> bool:
         return False
 
-    def bind(self, strategy: Strategy, task: Task) -> Worker | Service:
+    def bind(self, strategy: WorkerFactory, task: Task) -> Worker | Service:
         if self.uses_meta_tensors:
             return bind_timing_only(self, strategy, task)
         return super().bind(strategy, task)

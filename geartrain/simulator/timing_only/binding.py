@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geartrain.common.compute_accounting import untimed
-from geartrain.core.context import Context
-from geartrain.core.strategy import Strategy
+from geartrain.core.context import Context, WorkerFactory
 from geartrain.core.task.definition import Task
 from geartrain.core.worker import Service, Worker
 from geartrain.simulator.costs.muon import workload_with_muon
@@ -22,7 +21,7 @@ from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import CheckpointOptions
 
 
-def bind_timing_only(ctx: Context, strategy: Strategy, task: Task) -> Worker | Service:
+def bind_timing_only(ctx: Context, strategy: WorkerFactory, task: Task) -> Worker | Service:
     """Create this rank's worker or service for a run on meta tensors.
 
     A parallel layout replays its step graph. Any other strategy runs its own code, and activation checkpointing becomes

@@ -46,6 +46,7 @@ from geartrain.comm.collectives.surviving_ranks import CONNECTION_ERRORS
 from geartrain.comm.exchange_options import CodecName
 from geartrain.common.errors import IncompatibleComponents
 from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
+from geartrain.core.hooks import WorkerGroups
 from geartrain.core.job_shape import JobShape
 from geartrain.core.options.fields import Count, Proportion
 from geartrain.core.stateful import Stateful
@@ -324,7 +325,7 @@ class DPSGDHooks(GradientSyncHooks):
         """Return the model as flat tensors that are sent and modified in place."""
         return [flatten_parameters(layout) for layout in layouts]
 
-    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+    def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
         return self._replica_group.members
 
     @property
