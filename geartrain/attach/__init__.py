@@ -1,1 +1,1 @@
-"""Implements `geartrain.attach`, which runs a strategy inside the user's own training loop."""
+"""Implements `geartrain.init` and `geartrain.attach`, which run a strategy inside the user's own training loop."""

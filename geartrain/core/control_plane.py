@@ -55,7 +55,7 @@ class CoordinationMessage:
 
     @staticmethod
     def from_json(text: str | bytes) -> CoordinationMessage:
-        """Invert `to_json`. Whatever the text, it builds nothing but a message. Tuples come back as lists."""
+        """Parse the output of `to_json`. Tuples become lists. Untrusted text is safe: it only builds messages."""
         name, values = json.loads(text)
         return CoordinationMessage._types[name](**values)
 
@@ -82,7 +82,7 @@ def dump_value(value: Any) -> bytes:
 
 
 def load_value(data: bytes) -> Any:
-    """Invert `dump_value`, onto the CPU. Whatever the data, it runs no code."""
+    """Load the output of `dump_value` onto the CPU. Untrusted data is safe: it runs no code."""
     return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
 
 
@@ -91,7 +91,7 @@ class LogSummary(ABC):
 
     @abstractmethod
     def follow(self, messages: Iterable[CoordinationMessage]) -> bool:
-        """Take the next messages into account. Return whether a rank that waits for the summary should look again."""
+        """Update the summary with new messages. Return whether to wake the ranks that wait for it."""
 
 
 Summary = TypeVar("Summary", bound=LogSummary)
@@ -158,11 +158,11 @@ class Meeting(ABC):
 
     @abstractmethod
     def leave(self, value: Any) -> list[Any] | None:
-        """Leave `value` without waiting. The last worker to arrive gets all values, and the others None."""
+        """Contribute `value` without waiting. The last worker to arrive gets all values, and the others None."""
 
     @abstractmethod
     def wait(self, value: Any, combine: Callable[[list[Any]], _T]) -> _T:
-        """Leave `value`, wait for the other workers, and return `combine(values)`, which is computed once."""
+        """Contribute `value`, wait for the other workers, and return `combine(values)`, which is computed once."""
 
 
 class Availability(ABC):
@@ -219,7 +219,7 @@ class ControlPlane(ABC):
         """Set the clock to `timestamp` seconds. All ranks must call this at the same point before resuming."""
 
     def send_value(self, key: str, value: Any) -> None:
-        """Leave a copy of tensors and plain values for the one rank that receives `key`. Each key is used once."""
+        """Send a copy of tensors and plain values to the one rank that receives `key`. Each key is used once."""
         self.open_coordination_log(key).post(_ValueSent(base64.b64encode(dump_value(value)).decode()))
 
     def receive_value(self, key: str) -> Any:
@@ -237,7 +237,7 @@ class ControlPlane(ABC):
         raise NotImplementedError
 
     def compute_once(self, key: Hashable, compute: Callable[[], _Shared]) -> _Shared:
-        """Return `compute()`, which `key` determines. Ranks in one process share the value, so do not modify it."""
+        """Return `compute()`, cached under `key`. Ranks in one process share the value, so do not modify it."""
         return compute()
 
     def loop_time(self, now: Callable[[], float], event: LoopEvent) -> float:

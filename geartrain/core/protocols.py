@@ -42,7 +42,7 @@ class SendsWeightsToEvaluate(Protocol):
     """A `Worker` whose weights reach the evaluating rank only because of the evaluation."""
 
     def send_weights(self) -> None:
-        """Send them. Called on all workers within a step that is evaluated, so that the time and the bytes count."""
+        """Send the weights that evaluation needs. All workers call it inside the step, so its cost is counted."""
 
 
 @runtime_checkable

@@ -351,7 +351,7 @@ class Strategy(ABC):
 
 
 def shares_steps(strategy: Strategy, nodes: Sequence[int]) -> bool:
-    """Return whether workers on these `nodes` take their batches from one budget, each at its own pace."""
+    """Return whether workers on these `nodes` step asynchronously, and so divide the job's steps among them."""
     return len(strategy.asynchronous_groups(nodes)) > 1
 
 

@@ -165,7 +165,7 @@ class HookedWorker(Worker):
         return StepResult(loss, batch.num_samples, items=items, values=values, deferred_loss=deferred_loss)
 
     def skip_step(self) -> bool:
-        """Pass a step without a batch. Return whether the weights were updated, with the gradients of others."""
+        """Take part in a step without a batch. Return whether other workers' gradients updated the weights."""
         optimizer = self._optimizer
         has_updated = False
 

@@ -1,1 +1,1 @@
-"""Launchers, the real engine and elastic jobs."""
+"""Launchers, and the real engine, which runs each rank as a process."""

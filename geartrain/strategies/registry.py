@@ -169,7 +169,7 @@ def check_strategy_name(name: str) -> None:
         return
     if name == "auto":
         raise StrategyError(
-            "the strategy 'auto' needs geartrain's simulator and tuning packages, which this installation lacks\n"
+            "the strategy 'auto' needs geartrain's simulator and auto packages, which this installation lacks\n"
             "  install the complete package, or name a strategy, such as ddp, diloco or fsdp"
         )
     if name.lower() == "deepspeed":

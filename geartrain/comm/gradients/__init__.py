@@ -1,1 +1,1 @@
-"""What only strategies that exchange gradients need: their reducers, step costs and sharded updates."""
+"""Hooks, reducers and sharded updates for the strategies that exchange gradients."""

@@ -329,7 +329,7 @@ class TransientGradientBuckets(GradientBuckets):
         self.release()
 
     def release(self) -> None:
-        """Leave the buckets' memory to the gradients, so that it is freed with them. Call after the reduction."""
+        """Drop the references to the buckets' memory, so that it is freed with the gradients. Call after reducing."""
         self._allocated.clear()
         for bucket, layout in zip(self.buckets, self._layouts, strict=True):
             bucket.flat = bucket.flat.new_empty(0)

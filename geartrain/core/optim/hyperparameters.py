@@ -106,7 +106,7 @@ def changed_options(saved: str, current: str) -> dict[str, str]:
 
 
 def is_defined_by_code(scheduler: LRScheduler) -> bool:
-    """Return whether the schedule can change while `describe_groups` stays the same, as with a `LambdaLR`."""
+    """Return whether user code defines the schedule, as in a `LambdaLR`. `describe_groups` misses changes to it."""
     if isinstance(scheduler, LambdaLR | MultiplicativeLR) or type(scheduler).__module__ != LRScheduler.__module__:
         return True
     return any(is_defined_by_code(part) for part in getattr(scheduler, "_schedulers", ()))

@@ -16,7 +16,7 @@ import math
 import types
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import Field, dataclass, fields
-from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Literal, Protocol, Union, cast, get_args, get_origin, get_type_hints
 
 import pydantic
 
@@ -24,6 +24,12 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.option_strings import MAX_FLOAT_OPTION
 from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS
 from geartrain.core.framework import FrameworkSpec
+
+
+class HasOptions(Protocol):
+    """A named dataclass whose fields are options, such as a `Strategy`."""
+
+    name: ClassVar[str]
 
 
 @dataclass(frozen=True)
@@ -197,7 +203,7 @@ def option_fields(strategy_cls: type) -> Sequence[Field[Any]]:
     return list(by_name.values())
 
 
-def changed_options(strategy: Any) -> list[str]:
+def changed_options(strategy: HasOptions) -> list[str]:
     """Return the names of the options that differ from their defaults."""
     return [field.name for field in option_fields(type(strategy)) if getattr(strategy, field.name) != field.default]
 
@@ -236,7 +242,7 @@ def _parse_annotation(hint: Any) -> OptionType:
     return OptionType(base_type, optional=optional, is_size="size" in annotations, range=bounds, user_class=user_class)
 
 
-def load_user_parts(strategy: Any) -> None:
+def load_user_parts(strategy: HasOptions) -> None:
     """Replace the value of each option that names a user's class with a `UserPart`."""
     for key, option_type in option_types(type(strategy)).items():
         value = getattr(strategy, key)
@@ -246,7 +252,7 @@ def load_user_parts(strategy: Any) -> None:
             object.__setattr__(strategy, key, as_user_part(value, option_type.user_class.base, key))
 
 
-def validate_options(strategy: Any) -> None:
+def validate_options(strategy: HasOptions) -> None:
     """Raise `StrategyError` if an option has the wrong type, is not a valid choice, or is out of range."""
     for key, option_type in option_types(type(strategy)).items():
         validate_option(strategy.name, key, getattr(strategy, key), option_type)

@@ -7,19 +7,19 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from geartrain.common.units import format_exact
-from geartrain.core.options.fields import OptionType, changed_options, option_types
+from geartrain.core.options.fields import HasOptions, OptionType, changed_options, option_types
 
 
-def format_strategy(strategy: Any) -> str:
+def format_strategy(strategy: HasOptions) -> str:
     """Return `name:key=value,...` with the non-default options. Parsing it gives an equal strategy."""
     texts = format_options(strategy)
     parts = [f"{name}={texts[name]}" for name in changed_options(strategy)]
     if not parts:
-        return str(strategy.name)
+        return strategy.name
     return f"{strategy.name}:{','.join(parts)}"
 
 
-def format_options(strategy: Any) -> dict[str, str]:
+def format_options(strategy: HasOptions) -> dict[str, str]:
     """Return all options of a strategy by name, in command-line syntax."""
     texts = {}
     for name, option_type in option_types(type(strategy)).items():

@@ -135,7 +135,7 @@ class WorkerGatherings:
         self._gatherings = self._log.summarize(Gatherings, ctx.num_workers, ctx.num_workers)
 
     def gather(self, value: Any) -> Gathering:
-        """Contribute the JSON `value`, and wait until all live workers have done so as often as this one."""
+        """Contribute the JSON `value`, and wait until all live workers have made the matching call."""
         self._log.post(Arrival("", 0, self._ctx.num_workers, self._ctx.rank, value))
         gathering = self._gatherings.read().latest["", self._ctx.rank]
         while gathering.missing:

@@ -55,7 +55,7 @@ class Preemptible(Protocol):
 
 
 def saves_on_preemption(program: object) -> bool:
-    """Return whether what an engine runs on its ranks saves a checkpoint on a signal."""
+    """Return whether `program`, such as a `Trainer`, saves a checkpoint when it is preempted."""
     return isinstance(program, Preemptible) and program.saves_on_preemption
 
 

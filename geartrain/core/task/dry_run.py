@@ -132,7 +132,7 @@ def _eval_mode_notes(model: nn.Module) -> tuple[str, ...]:
 
 
 def _workers_read_different_streams(task: Task, first_batch: Batch, seed: int) -> bool:
-    """Return whether a stream that each worker reads in full has a first batch that the seed does not determine."""
+    """Return whether an unsharded stream ignores the seed, so that workers would read different samples."""
     batches = task.batches(0, 1, first_batch.num_samples, seed)
     assert isinstance(batches, ShardedBatches)
     if fingerprint([batches.take().data]) == fingerprint([first_batch.data]):

@@ -35,7 +35,7 @@ def should_load_lazily(task: Task, model: nn.Module | None = None) -> bool:
 
 
 def is_large_builtin(task: Task, model: nn.Module | None = None) -> bool:
-    """Return whether `should_load_lazily` holds for a built-in task, whose model supports that under any strategy."""
+    """Return whether `task` is built in and large enough to load lazily, which then works under any strategy."""
     return is_builtin(task) and should_load_lazily(task, model)
 
 

@@ -123,7 +123,7 @@ def uneven_epochs_notes(epochs: Sequence[int]) -> list[str]:
 
 
 def _depends_on_rank(source: DataSource, view: RankView) -> bool:
-    """Return whether the next rank gets other samples than that of `view`. A stream may ask only in order to log."""
+    """Return whether the stream's samples depend on the rank. It may read the rank only for logging."""
     first = _sample_fingerprints(source, view)
     sample = next(first, None)
     if not view.was_read:

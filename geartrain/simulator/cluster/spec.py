@@ -1,6 +1,6 @@
 """Immutable descriptions of a cluster's nodes, devices, links and topology.
 
-They are loaded from TOML (`load.py`) or built in Python. A quantity is a string with a unit. Python, but not a file,
+They are loaded from TOML (`files.py`) or built in Python. A quantity is a string with a unit. Python, but not a file,
 also accepts a number in SI units (seconds, bytes, bytes per second, FLOP per second).
 
     Cluster

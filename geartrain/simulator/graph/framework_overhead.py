@@ -24,7 +24,7 @@ _FLASH2_SLOWDOWN_SINCE_HOPPER = 1.7
 _COMPILED_MEMORY_EFFICIENCY = 1.0
 """Kernels that `torch.compile` generates reach the bandwidth of the microbenchmarks, unlike eager ones.
 
-Source: the logs of modded-nanogpt; see `benchmarks/accuracy/compiled_scripts.py`.
+Source: the logs of modded-nanogpt; see `benchmarks/accuracy/compiled_scripts.py` at commit e1201562.
 """
 
 _BACKWARD_HOST_FRACTION = 0.5
