@@ -203,9 +203,9 @@ def option_fields(strategy_cls: type) -> Sequence[Field[Any]]:
     return list(by_name.values())
 
 
-def changed_options(strategy: HasOptions) -> list[str]:
-    """Return the names of the options that differ from their defaults."""
-    return [field.name for field in option_fields(type(strategy)) if getattr(strategy, field.name) != field.default]
+def changed_options(options: object) -> list[str]:
+    """Return the names of the fields that differ from their defaults, in a strategy or a group of options."""
+    return [field.name for field in option_fields(type(options)) if getattr(options, field.name) != field.default]
 
 
 def option_types(strategy_cls: type) -> Mapping[str, OptionType]:
