@@ -113,9 +113,6 @@ from .reports.export import export as export
 from .reports.figure import Figure as Figure
 from .reports.page import write_report as write_report
 from .reports.verdict import Verdict as Verdict
-from .simulator.calibration.calibrate import calibrate as calibrate
-from .simulator.calibration.profile import profile_device as profile_device
-from .simulator.calibration.result import Calibration as Calibration
 from .simulator.cluster import Cluster as Cluster
 from .simulator.costs.model import CostModel as CostModel
 from .simulator.descriptions import describes as describes

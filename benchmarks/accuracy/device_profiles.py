@@ -90,7 +90,6 @@ def make(name: str) -> DeviceProfile:
             "attention/fp32": MatmulTimeFit(rate, (0.0, 0.0, 0.0), KERNEL_OVERHEAD),
         },
         overheads=HostOverheads(between=HOST - LAUNCH, before={}, after={}, inside={}, launch=LAUNCH),
-        errors={},
         origins=_origins(name, measured),
         cache=measured.cache,
         cache_rate=measured.cache_rate,

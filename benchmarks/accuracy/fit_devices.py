@@ -30,8 +30,8 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from benchmarks.common.results import Header, Outputs
-from geartrain.simulator.cluster import Device, bus_bandwidth_factor, load_device, typical_cluster
-from geartrain.simulator.cluster.nccl_efficiency import NCCL_EFFICIENCY_FILE, CollectiveEfficiency
+from geartrain.simulator.cluster import Device, load_device, typical_cluster
+from geartrain.simulator.cluster.nccl_efficiency import NCCL_EFFICIENCY_FILE, CollectiveEfficiency, bus_bandwidth_factor
 from geartrain.simulator.compute.kernel_efficiency import (
     KERNEL_EFFICIENCY_FILE,
     MEASURED_HEAD_DIM,

@@ -117,7 +117,7 @@ def linearize_step_time(row):
         cost = estimate_step_cost(varied, spec.placement())
         return (
             cost.step_time
-            + overlap_overhead(varied, spec.placement(), cost.kernel_overlap, simulated=False)
+            + overlap_overhead(varied, cost.kernel_overlap)
             + memory_pressure_overhead(varied, memory, cost.step_time)
         )
 

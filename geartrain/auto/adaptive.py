@@ -19,7 +19,7 @@ from geartrain.auto import rule
 from geartrain.auto.choice import describe_forecast, describe_untimed, list_values, parse_choice
 from geartrain.auto.drift_deadline import DriftDeadline
 from geartrain.auto.hardware import memory_for_exchange
-from geartrain.auto.links import LinkProbe, measure_node_links
+from geartrain.auto.links import LinkProbe, MeasuredLink, measure_node_links
 from geartrain.auto.review import (
     MIN_REVIEW_STEPS,
     MODELS_PER_CHANGE,
@@ -51,7 +51,6 @@ from geartrain.core.membership import Members
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import replace_options
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.drift import DRIFT_LIMIT, DriftMonitor, min_window_steps
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks

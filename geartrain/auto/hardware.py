@@ -11,13 +11,12 @@ import torch
 from torch import nn
 
 from geartrain.auto.choice import list_values
-from geartrain.auto.links import gather_numbers, measure_node_links, measure_pairs, slowest_link
+from geartrain.auto.links import MeasuredLink, gather_numbers, measure_node_links, measure_pairs, slowest_link
 from geartrain.common.units import format_bandwidth, format_time
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradients
 from geartrain.core.membership import Members
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.simulator.cluster.device import Device, load_device
 from geartrain.simulator.cluster.files import local_cluster
 from geartrain.simulator.cluster.overrides import LinkOverride, NodeOverride, Overrides
@@ -207,7 +206,7 @@ def with_step_times(cluster: Cluster, hardware: Hardware, workload: Workload, co
         predicted = step_times(workload, device, hardware.samples, compute_model)
         speeds.append(NodeOverride(node=node, speed=(predicted.total - predicted.update) / seconds))
     overrides = cluster.overrides.model_copy(update={"nodes": tuple(speeds)})
-    return Placement(cluster.model_copy(update={"overrides": overrides, "measured": None}), len(hardware.nodes))
+    return Placement(cluster.model_copy(update={"overrides": overrides}), len(hardware.nodes))
 
 
 def untraced_workload(model: nn.Module, device: Device, seconds_per_sample: float) -> Workload:

@@ -8,11 +8,11 @@ from geartrain.auto import rule
 from geartrain.auto.choice import choose
 from geartrain.auto.hardware import Hardware, untraced_workload, with_step_times
 from geartrain.auto.job import AutoJob
+from geartrain.auto.links import MeasuredLink
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.units import format_time
 from geartrain.core.sync.exchange_timer import StepSplit
 from geartrain.core.task.definition import Task
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.simulator.compute.models import Roofline
 from geartrain.strategies.data_parallel.ddp import DDP
 

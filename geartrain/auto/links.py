@@ -16,7 +16,6 @@ from torch import Tensor
 from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.core.context import Context
 from geartrain.core.membership import Members
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink, RankPair
 
 # All of these are chosen, not measured.
 _NUM_PINGS = 3
@@ -26,6 +25,16 @@ _LAST_MESSAGE_BYTES = 2**25
 _MESSAGE_SECONDS = 0.1
 _PINGS_PER_MESSAGE = 3
 _UNEXPLAINED_RATIO = 2.0
+
+RankPair = tuple[int, int]
+
+
+@dataclass(frozen=True)
+class MeasuredLink:
+    """A link's one-way latency in seconds, and its payload bytes per second in each direction."""
+
+    latency: float
+    bandwidth: float
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,13 +15,12 @@ from geartrain.auto.choice import choose
 from geartrain.auto.drift_deadline import DriftDeadline
 from geartrain.auto.hardware import Hardware, describe_link, untraced_workload, with_step_times
 from geartrain.auto.job import AutoJob
-from geartrain.auto.links import LinkProbe, slowest_link
+from geartrain.auto.links import LinkProbe, MeasuredLink, slowest_link
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_time
 from geartrain.core.adaptation import StrategyChange
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.strategy import Strategy
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.simulator.compute.models import Roofline
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.local_sgd import LocalSGD

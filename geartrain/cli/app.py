@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.commands import calibrate, check, compare, doctor, report, serve, status, train
+from geartrain.cli.commands import check, compare, doctor, report, serve, status, train
 from geartrain.cli.commands import list as list_command
 from geartrain.cli.errors import CommandGroup
 from geartrain.common.parts import part_entry_points
@@ -32,7 +32,6 @@ def _print_version_or_help(
 def _find_commands() -> dict[str, CommandSpec]:
     """Return all commands by name. A part extends a command of the core by declaring one of the same name."""
     commands = {
-        "calibrate": calibrate.COMMAND,
         "check": check.COMMAND,
         "compare": compare.COMMAND,
         "doctor": doctor.COMMAND,

@@ -10,18 +10,15 @@ from geartrain.common.terminal_text import format_two_column_entry
 from geartrain.simulator.cluster import (
     Cluster,
     Device,
-    Measurements,
     PresetSummary,
-    find_provenance,
     load_cluster,
     load_device,
 )
 from geartrain.simulator.cluster.device import device_names
 
-_METADATA_FIELDS = ("name", "summary", "source", "origins", "measured", "batch_split")
+_METADATA_FIELDS = ("name", "summary", "source", "batch_split")
 _IDENTIFIER_FIELDS = ("name", "kind", "source", "node", "direction", "bidirectional")  # labels, not constants
 _MAX_KEY_WIDTH = 38
-_NO_SOURCE_TEXT = "no source given"
 
 
 def show_cluster(name: str, as_json: bool, details: bool) -> None:
@@ -29,26 +26,22 @@ def show_cluster(name: str, as_json: bool, details: bool) -> None:
     if name in device_names():
         device = load_device(name)
         header = PresetSummary(name, f'a device; a cluster file names it: device = "{name}"', device.source)
-        _print_hardware_specs(header, list(iter_hardware_constants(device)), {}, None, as_json, details)
+        _print_hardware_specs(header, list(iter_hardware_constants(device)), as_json, details)
     else:
         cluster = load_cluster(name)
         header = PresetSummary(cluster.name, cluster.summary, cluster.source)
-        _print_hardware_specs(
-            header, list(iter_hardware_constants(cluster)), cluster.origins, cluster.measured, as_json, details
-        )
+        _print_hardware_specs(header, list(iter_hardware_constants(cluster)), as_json, details)
 
 
 def _print_hardware_specs(
     header: PresetSummary,
     rows: list[tuple[str, Any]],
-    origins: Mapping[str, str],
-    measured: Measurements | None,
     as_json: bool,
     details: bool,
 ) -> None:
     if as_json:
-        entries = [{"key": key, "value": value, "origin": find_provenance(key, origins)} for key, value in rows]
-        print_json({**header._asdict(), "constants": entries, "measured": measured.model_dump() if measured else None})
+        entries = [{"key": key, "value": value} for key, value in rows]
+        print_json({**header._asdict(), "constants": entries})
         return
     print_text(f"{header.name}  {header.summary}", "bold")
     if details:
@@ -56,8 +49,6 @@ def _print_hardware_specs(
     width = min(_MAX_KEY_WIDTH, max(len(key) for key, _ in rows))
     for key, value in rows:
         print_text(format_two_column_entry(key, str(value), width))
-        if details and origins:
-            print_text(f"    {find_provenance(key, origins) or _NO_SOURCE_TEXT}", "dim")
 
 
 def iter_hardware_constants(spec: Cluster | Device) -> Iterator[tuple[str, Any]]:

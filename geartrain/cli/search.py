@@ -39,7 +39,7 @@ def search_from_flags(
     if arguments.pop("engine", "simulated") != "simulated" or current_launch().size > 1:
         raise ConfigurationError(
             "--search simulates the cluster on this machine, so it takes no other engine and no launcher\n"
-            "  describe your nodes with `geartrain calibrate`, and give that file as --cluster; "
+            "  describe your nodes with `geartrain doctor --cluster-out FILE`, and give that file as --cluster; "
             "or train on them with --strategy auto"
         )
     for name in arguments.keys() - inspect.signature(search).parameters.keys():

@@ -19,7 +19,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.simulated.replay import RecordedTraining
 from geartrain.trainer.loop.trainer import Trainer
 
-_NETWORK_FIELDS = ("name", "summary", "source", "origins", "topology", "collectives")
+_NETWORK_FIELDS = ("name", "summary", "source", "topology", "collectives")
 
 
 def learning_depends_on_timing(strategy: Strategy) -> bool:

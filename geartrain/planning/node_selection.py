@@ -192,6 +192,5 @@ def _isolate_node(cluster: Cluster, node: int) -> Cluster:
         "overrides": Overrides(nodes=tuple(overrides)),
         "batch_split": "equal",
         "events": (),
-        "origins": {},
     }
     return cluster.model_copy(update=changes)

@@ -23,7 +23,7 @@ from geartrain.simulator.cluster.spec import LinkSpec
 if TYPE_CHECKING:
     import altair as alt
 
-_DESCRIPTIVE_CLUSTER_FIELDS = ("name", "summary", "source", "origins")
+_DESCRIPTIVE_CLUSTER_FIELDS = ("name", "summary", "source")
 _SEGMENTS_PER_INTERVAL = 8
 
 

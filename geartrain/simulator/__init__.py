@@ -1,1 +1,1 @@
-"""Clusters, tracing, cost models, calibration, and the simulated and emulated engines."""
+"""Clusters, tracing, cost models, and the simulated and emulated engines."""

@@ -26,11 +26,9 @@ class Engine(ABC):
 
     Attributes:
         name: Name on the command line.
-        capabilities: Subset of "real_time", "virtual_time", "meta" (meta tensors) and "gpu".
     """
 
     name: ClassVar[str]
-    capabilities: ClassVar[frozenset[str]]
 
     @abstractmethod
     def run(
@@ -60,7 +58,6 @@ class RealEngineAdapter(Engine):
     """
 
     name: ClassVar[str] = "real"
-    capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "gpu"})
 
     def __init__(self, engine: RealEngine | LaunchedEngine) -> None:
         self._engine = engine

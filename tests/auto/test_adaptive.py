@@ -15,6 +15,7 @@ from benchmarks.common.tasks import cpu_cluster
 from geartrain.attach import hook_dispatch
 from geartrain.auto import drift_deadline, rule
 from geartrain.auto.choice import choose
+from geartrain.auto.links import MeasuredLink
 from geartrain.auto.review import (
     AdaptationLimits,
     Proposal,
@@ -29,7 +30,6 @@ from geartrain.auto.step_timer import StepTimer
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.task.definition import with_train_data_as_shard
 from geartrain.core.task.rng import fork_rng
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.auto.jobs import FAST, SLOW, UNEQUAL, job_of, mlp

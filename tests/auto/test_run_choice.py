@@ -12,9 +12,9 @@ from geartrain.auto import rule
 from geartrain.auto import run_choice as auto_choice
 from geartrain.auto.choice import choose
 from geartrain.auto.hardware import Hardware
+from geartrain.auto.links import MeasuredLink
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.preflight import PreflightCheck
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, with_memory
 
 pytestmark = pytest.mark.extended

@@ -27,21 +27,6 @@ JOB_SETTINGS = [
 ]
 FLAGS = {
     "": ["--install-completion", "--show-completion", "--version"],
-    "calibrate": [
-        "--cluster",
-        "--details",
-        "--device",
-        "--engine",
-        "--json",
-        "--out",
-        "--overwrite",
-        "--profile",
-        "--quick",
-        "--ranks",
-        "--sizes",
-        "--trace",
-        "--workers",
-    ],
     "check": [
         "--batch",
         "--cluster",
@@ -91,7 +76,17 @@ FLAGS = {
     ],
     "serve": ["--address", "--min-nodes", "--out"],
     "status": ["--json"],
-    "doctor": ["--device", "--join", "--json", "--out", "--ranks", "--train", "--workers"],
+    "doctor": [
+        "--cluster-out",
+        "--device",
+        "--join",
+        "--json",
+        "--out",
+        "--overwrite",
+        "--ranks",
+        "--train",
+        "--workers",
+    ],
     "list": ["--details", "--json"],
     "plan": [
         *JOB_SETTINGS,
@@ -242,4 +237,4 @@ def test_shells_complete_commands(shell):
         "_TYPER_COMPLETE_FISH_ACTION": "get-args",
     }
     done = subprocess.run([sys.executable, "-m", "geartrain"], env=environment, capture_output=True, text=True)
-    assert done.returncode == 0 and "compare" in done.stdout and "calibrate" not in done.stdout, done.stderr
+    assert done.returncode == 0 and "compare" in done.stdout and "check" not in done.stdout, done.stderr

@@ -92,7 +92,7 @@ def test_a_device_shows_its_constants_and_how_a_cluster_file_names_it(capsys):
     assert lines[1].startswith("source: NVIDIA T4 data sheet")
     assert ["memory_bandwidth", "320", "GB/s"] in [line.split() for line in lines]
     shown = json.loads(run_cli(capsys, "list", "gpus", "T4", "--json")[1])
-    assert {"key": "memory_bandwidth", "value": "320 GB/s", "origin": None} in shown["constants"]
+    assert {"key": "memory_bandwidth", "value": "320 GB/s"} in shown["constants"]
 
 
 def test_workload_list_shows_parameter_count(capsys):

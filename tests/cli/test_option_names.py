@@ -24,9 +24,7 @@ CLI_ONLY = {
     "out",
     "overwrite",
     "plot",
-    "profile",
     "search",
-    "trace",
     "trust",
     "verbose",
 }
@@ -34,7 +32,6 @@ CLI_ONLY = {
 
 
 FUNCTIONS = {
-    "calibrate": ["calibrate", "profile_device"],
     "compare": ["compare", "search"],
     "serve": ["serve"],
     "status": ["status"],

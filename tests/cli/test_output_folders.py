@@ -51,10 +51,9 @@ def out(finished, tmp_path, monkeypatch):
         "predict --workload alexnet --cluster ethernet-1g --vary workers=2,4 --out out",
         "reproduce stanza --out out",
         f"report out/{RUN} --out out/index.html",
-        "calibrate --out out/plan.toml",
+        "doctor --cluster-out out/plan.toml",
         f"{COMPARE} --plot out/loss.png",
         "report out --to csv:out",
-        "calibrate --profile out/reproduction.json",
     ],
 )
 def test_results_are_not_replaced_by_default(out, command):

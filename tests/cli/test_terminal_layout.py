@@ -31,7 +31,6 @@ FIRST_LINES = {
     f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: .* accuracy",
     "check --task digits --steps 2": r"\d+ checks passed",
     "reproduce --list": "42 papers",
-    "calibrate --engine simulated --cluster ethernet-1g --workers 2 --quick": "Links: ",
     "doctor": "Nothing wrong was found",
     "serve --address vm --out job": "ConfigurationError: invalid server address",
     "status missing": "ConfigurationError: cannot read the invite",

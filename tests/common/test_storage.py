@@ -165,7 +165,7 @@ def test_a_missing_bucket_and_bad_credentials_are_rejected(object_store, monkeyp
         "plan --workload alexnet --cluster ethernet-1g --workers 2 --out s3://bucket/run",
         "predict --workload alexnet --cluster ethernet-1g --vary workers=2,4 --out gs://bucket/run",
         "reproduce stanza --out s3://bucket/run",
-        "calibrate --out s3://bucket/cluster.toml",
+        "doctor --cluster-out s3://bucket/cluster.toml",
         "report . --out s3://bucket/report.html",
     ],
 )

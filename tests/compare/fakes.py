@@ -93,7 +93,6 @@ class FakeEngine(Engine):
     """Returns logs built from the strategy's options. The `trouble` hook may raise or modify them."""
 
     name = "simulated"
-    capabilities = frozenset({"virtual_time", "meta"})
 
     def __init__(self, trouble=None):
         self.trouble, self.calls = trouble, []

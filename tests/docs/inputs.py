@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from geartrain.papers.shared.graph.networks import import_graph_library
-from tests.simulator.calibration.test_trace_import import GPU_EVENTS
 
 
 def models_and_texts(request):
@@ -45,12 +44,7 @@ def graph_library_and_libsvm_files(request):
         Path(name).write_text("1 1:1 3:0.5\n-1 2:1 4:0.5\n" * 8)
 
 
-def profiler_trace(request):
-    Path("trace.json").write_text(json.dumps({"traceEvents": GPU_EVENTS}))
-
-
 INPUTS = {
     "train/tasks.md": models_and_texts,
     "train/special-models.md": graph_library_and_libsvm_files,
-    "explanation/time.md": profiler_trace,
 }

@@ -208,19 +208,6 @@ def sweep(random, folder):
     return ["predict", "--workload", _model(folder), "--strategies", "ddp,dear", "--workers", "2", *flags]
 
 
-def trace(random, folder):
-    def event(name, begin, took, cat="cpu_op", **args):
-        return {"ph": "X", "cat": cat, "name": name, "ts": begin, "dur": took, "tid": 1, "args": args}
-
-    sized = {"Input Dims": [[64, 32], [32, 16]], "Input type": ["float", "float"]}
-    events = [event("aten::mm", 100 * i, 20 + i, **sized) for i in range(8)]
-    events += [event("cudaLaunchKernel", 100 * i + 5, 3, "cuda_runtime", correlation=i) for i in range(4)]
-    events += [event("gemm", 100 * i + 9, 8, "kernel", correlation=i) for i in range(4)]
-    (folder / "trace.json").write_text(mutations.data(random, {"traceEvents": events}), encoding="utf-8")
-    wanted = ["--trace", str(folder / "trace.json"), "--device", "t4", "--overwrite"]
-    return ["calibrate", "--profile", str(folder / "made.json"), *wanted]
-
-
 RUN = "ddp--local--2"
 _RUN_FILES = (
     f"{RUN}/run.json",
@@ -314,7 +301,7 @@ CASES = {
     case.__name__: case
     for case in (
         *(cluster, device, predict_cluster, strategy, one_strategy, strategy_file, numbers, workload, configuration),
-        *(compute, profile, sweep, trace, report, plan),
+        *(compute, profile, sweep, report, plan),
         *(export, resume, transformers_config),
     )
 }

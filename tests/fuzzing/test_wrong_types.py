@@ -16,7 +16,6 @@ from tests.printed_text import unwrapped
 EXPORT, RESUME = "report runs --to csv:tables", "compare --resume runs --jobs 1"
 PREDICT = "predict --workload model.py:small --workers 1"
 PROFILE, CONFIG = f"{PREDICT} --compute profile:v100.json", "predict --workload hf:qwen2.json"
-IMPORT = "calibrate --profile new.json --device t4 --trace trace.json"
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +26,6 @@ def valid_files(tmp_path, monkeypatch):
     Path("model.py").write_text(MODEL)
     Path("qwen2.json").write_text(json.dumps(QWEN2))
     Path("llama.json").write_text(json.dumps({**QWEN2, "model_type": "llama"}))
-    Path("trace.json").write_text(json.dumps({"traceEvents": [{"ph": "M"}, {"ph": "X", "ts": 0, "args": {}}]}))
 
 
 @pytest.mark.parametrize(
@@ -46,7 +44,6 @@ def valid_files(tmp_path, monkeypatch):
         (RESUME, "runs/grid.json", "arguments.target_loss", "9", "a number"),
         (PROFILE, "v100.json", "queued", "no", "true or false"),
         (PROFILE, "v100.json", "curves.product", [[2, 1], [1, 2]], "[bytes, seconds]"),
-        (IMPORT, "trace.json", "traceEvents[1].args.Input Dims", 3, "a list"),
         ("predict --workload hf:llama.json", "llama.json", "tie_word_embeddings", "false", "true or false"),
         (CONFIG, "qwen2.json", "hidden_size", "64", "an integer"),
         (CONFIG, "qwen2.json", "num_hidden_layers", 2**31, "a number less than or equal to 1000"),

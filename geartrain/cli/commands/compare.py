@@ -82,9 +82,7 @@ def compare(
     ] = None,
     cluster: Annotated[
         str,
-        typer.Option(
-            metavar="LIST", help="Comma-separated presets (geartrain list clusters), TOML or nccl-tests files."
-        ),
+        typer.Option(metavar="LIST", help="Comma-separated presets (geartrain list clusters) or TOML files."),
     ] = "local",
     workers: Annotated[
         str, typer.Option(metavar="LIST", help="Numbers of workers, comma-separated; servers are extra.")

@@ -13,6 +13,7 @@ from geartrain.cli.errors import run_and_report
 from geartrain.cli.flags import (
     DeviceFlag,
     JsonFlag,
+    OverwriteFlag,
     reject_flags,
 )
 from geartrain.cli.output import (
@@ -25,6 +26,7 @@ HELP_EPILOG = (
     "Examples:\n\n"
     "torchrun --nnodes 2 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint node-0 -m geartrain doctor\n\n"
     "srun --ntasks-per-node 1 geartrain doctor\n\n"
+    "geartrain doctor --cluster-out lab.toml\n\n"
     "geartrain doctor --train --join job/invite"
 )
 
@@ -39,7 +41,11 @@ def doctor(
     ] = False,
     workers: Annotated[
         int | None,
-        typer.Option(metavar="N", help="With --train. (default: the launcher's processes, else one per GPU, else 2)"),
+        typer.Option(
+            metavar="N",
+            help="With --train or --cluster-out. (default: the launcher's processes, else one per GPU, else 2 with "
+            "--train and 1 without)",
+        ),
     ] = None,
     device: DeviceFlag = None,
     join: Annotated[
@@ -49,14 +55,20 @@ def doctor(
     out: Annotated[
         Path, typer.Option(metavar="DIR", help="With --train, a folder for the report that all machines share.")
     ] = Path(),
+    cluster_out: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Also describe the machines in this cluster file (.toml), for --cluster."),
+    ] = None,
+    overwrite: OverwriteFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Check the machines of a launch: interfaces, ports, versions, clocks, and the bandwidth between all pairs.
 
-    Start it with your launcher, once on each machine; with --train, once for each GPU. Exit code 1 when something is
-    wrong, 3 if --train could not check everything.
+    Start it with your launcher, once on each machine; with --train or --cluster-out, once for each GPU. Exit code 1
+    when something is wrong, 3 if --train could not check everything.
     """
     if train:
+        reject_flags(context, ("cluster_out", "overwrite"), "the test of training writes no cluster file")
         from geartrain.cli.doctor.self_test import SelfTestReport
         from geartrain.runtime.launch.launch import current_launch
 
@@ -70,9 +82,9 @@ def doctor(
             return _EXIT_CODES[result.outcome]
 
         raise typer.Exit(run_and_report(command, show, as_json))
-    reject_flags(context, ("workers", "device", "join", "out"), "only the test of training takes these")
+    reject_flags(context, ("join", "out"), "only the test of training takes these")
     with output_to_stderr():  # older releases of Gloo print a line per connection
-        report = geartrain.doctor()
+        report = geartrain.doctor(cluster_out=cluster_out, overwrite=overwrite, workers=workers, device=device)
     if report is None:  # rank 0 prints it
         return
     print_result(report, as_json, details=False)

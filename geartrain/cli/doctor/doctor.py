@@ -7,8 +7,11 @@ import statistics
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
+from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
+from geartrain.cli.doctor.cluster_file import write_cluster_file
 from geartrain.cli.doctor.connectivity import (
     ProbeEndpoint,
     ProbeServer,
@@ -17,28 +20,69 @@ from geartrain.cli.doctor.connectivity import (
 )
 from geartrain.cli.doctor.machine_info import MachineInfo, inspect_machine, requested_interface
 from geartrain.cli.doctor.report import DoctorReport
+from geartrain.common.aliases import accepts_ranks
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.runtime.launch.launcher_env import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
 from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS
 from geartrain.runtime.launch.node_discovery import LaunchTopology, rendezvous_processes
 from geartrain.simulator.cluster.round_robin import round_robin_pairs
 
 _RENDEZVOUS_TIMEOUT = 60.0  # seconds (heuristic)
+_SECONDS_PER_MACHINE = 10.0  # the longest that a round of bandwidth tests takes, with its timeouts
 _STORE_KEY_PREFIX = "geartrain/cli/doctor"
 _NUM_CLOCK_OFFSET_SAMPLES = 5  # heuristic
 
 
-def doctor() -> DoctorReport | None:
+@accepts_ranks
+def doctor(
+    *,
+    cluster_out: str | Path | None = None,
+    overwrite: bool = False,
+    workers: int | None = None,
+    device: str | None = None,
+) -> DoctorReport | None:
     """Check the machines of a launch: interfaces, ports, versions, clocks, and the bandwidth between all pairs.
 
     Start the program with your launcher, once on each machine. Without a launcher, only this machine is checked.
 
+    Args:
+        cluster_out: A TOML file in which rank 0 describes the machines, for the `cluster` of `predict` and `compare`.
+            Launch one process for each GPU. Nothing is written if a machine is unreachable.
+        overwrite: Replace `cluster_out` if it exists.
+        workers: The number of devices to describe. Default: as many as the launcher started, else one per GPU, else 1.
+        device: The type of device to describe; see `train`.
+
     Returns:
         The report on rank 0, and None on the other ranks.
+
+    Raises:
+        ConfigurationError: If an argument is invalid, or `cluster_out` exists or cannot be written.
 
     Example:
         >>> doctor().problems  # doctest: +SKIP
         []
     """
+    if cluster_out is None:
+        for name, value in (("overwrite", overwrite or None), ("workers", workers), ("device", device)):
+            if value is not None:
+                raise ConfigurationError("{} has no effect without {}", Option(name), Option("cluster_out"))
+    elif Path(cluster_out).suffix != ".toml":
+        raise ConfigurationError("{}: give a name that ends in .toml", Option("cluster_out", cluster_out))
+
+    report, are_reachable = _check_machines()
+    if cluster_out is None:
+        return report
+    if not are_reachable:
+        return None if report is None else replace(report, cluster_note="No cluster file was written.")
+    cluster = write_cluster_file(Path(cluster_out), overwrite=overwrite, workers=workers, device=device)
+    if report is None or cluster is None:
+        return None
+    return replace(report, cluster_file=Path(cluster_out), cluster_note=f"Wrote {cluster_out}: {cluster.summary}.")
+
+
+def _check_machines() -> tuple[DoctorReport | None, bool]:
+    """Return the report on rank 0, and on all ranks whether the machines can reach each other."""
     launched = detect_launcher() or _single_process_launch()
     requested = requested_interface()
     store, launch_info = rendezvous_processes(launched, _RENDEZVOUS_TIMEOUT)
@@ -47,11 +91,16 @@ def doctor() -> DoctorReport | None:
     report = None
     if machine_by_rank.index(machine_by_rank[rank]) == rank:  # one process checks each machine
         report = _MachineDiagnostics(store, launch_info, machine_by_rank[rank], requested).run()
+    key = f"{_STORE_KEY_PREFIX}/reachable"
+    if report is not None:
+        store.set(key, json.dumps(not report.unreachable))
+    store.wait([key], timedelta(seconds=_RENDEZVOUS_TIMEOUT + _SECONDS_PER_MACHINE * launch_info.num_machines))
+    are_reachable = json.loads(store.get(key))
     if rank:
         store.set(f"{_STORE_KEY_PREFIX}/left/{rank}", "")
     for other in range(1, 1 if rank else launched.size):
         store.get(f"{_STORE_KEY_PREFIX}/left/{other}")  # this process may host the store, so it must exit last
-    return report
+    return report, are_reachable
 
 
 def _single_process_launch() -> LaunchEnv:

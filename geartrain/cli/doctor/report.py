@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any
 
 from rich.table import Table
@@ -27,12 +28,16 @@ class DoctorReport(Result):
         launch_info: The processes of the launch.
         machines: The machines, ordered by their first rank.
         unreachable, bandwidths: See `find_problems`.
+        cluster_file: The cluster file that was written, if any.
+        cluster_note: What that file describes, or that none could be written.
     """
 
     launch_info: LaunchTopology
     machines: tuple[MachineInfo, ...]
     unreachable: Mapping[tuple[int, int], str]
     bandwidths: Mapping[tuple[int, int], float]
+    cluster_file: Path | None = None
+    cluster_note: str = ""
 
     @property
     def problems(self) -> list[str]:
@@ -50,6 +55,7 @@ class DoctorReport(Result):
                 {"from": a, "to": b, "bandwidth": bandwidth} for (a, b), bandwidth in self.bandwidths.items()
             ],
             "problems": self.problems,
+            "cluster_file": None if self.cluster_file is None else str(self.cluster_file),
         }
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
@@ -61,6 +67,8 @@ class DoctorReport(Result):
             yield Paragraph("Nothing wrong was found.", "bold")
         for problem in problems:
             yield Paragraph(problem, "red")
+        if self.cluster_note:
+            yield Paragraph(self.cluster_note)
         yield Paragraph("")
         yield _nodes_table(self)
         yield Paragraph("")

@@ -438,7 +438,7 @@ class _FamilyTester:
         if self._device == "mps":
             return "There are no predictions, because no preset describes an Apple GPU."
         if current_launch().num_machines > 1:
-            return "There are no predictions, because the network is unknown; `geartrain calibrate` measures it."
+            return "There are no predictions, because the network is unknown."
         self._cluster = resolve_cluster_or_gpu(None, None, self._workers)
         return "Predictions assume an idle core for each process."
 

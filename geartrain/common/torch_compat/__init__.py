@@ -30,7 +30,6 @@ from geartrain.common.torch_compat.autograd_dispatch import has_step_hooks as ha
 from geartrain.common.torch_compat.autograd_dispatch import hide_loader_worker_info as hide_loader_worker_info
 from geartrain.common.torch_compat.autograd_dispatch import in_backward as in_backward
 from geartrain.common.torch_compat.autograd_dispatch import in_nested_backward as in_nested_backward
-from geartrain.common.torch_compat.autograd_dispatch import is_composite_op as is_composite_op
 from geartrain.common.torch_compat.autograd_dispatch import managed_by_fsdp as managed_by_fsdp
 from geartrain.common.torch_compat.autograd_dispatch import mark_optimizer_stepped as mark_optimizer_stepped
 from geartrain.common.torch_compat.autograd_dispatch import meta_flash_attention as meta_flash_attention

@@ -121,11 +121,6 @@ def next_autograd_sequence_nr() -> int:
     return int(torch._C._autograd._get_sequence_nr())
 
 
-def is_composite_op(name: str) -> bool:
-    """Return whether an op such as "aten::linear" decomposes into other ops before it reaches the device."""
-    return bool(torch._C._dispatch_has_kernel_for_dispatch_key(name, "CompositeImplicitAutograd"))
-
-
 def run_backward(loss: Tensor, gradient: Tensor) -> None:
     """Run `loss.backward(gradient)` without checking that the two shapes match.
 

@@ -25,10 +25,10 @@ from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.tuning import Timed
-from geartrain.simulator.calibration.op_timing import time_call, use_num_threads
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.cluster.spec import LinkSpec, Star
+from geartrain.simulator.runs.op_timing import time_call, use_num_threads
 
 PAPERS_NODES = 111_059_956
 PAPERS_FEATURES = 128

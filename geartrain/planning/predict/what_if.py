@@ -21,7 +21,6 @@ from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, closest_name
 from geartrain.simulator.cluster.fields import FrozenSpec
-from geartrain.simulator.cluster.measurements import nested_key_paths
 from geartrain.simulator.cluster.spec import Cluster, Matrix, TwoLevelTopology
 
 ClusterSetter = Callable[[Cluster, float], Cluster]
@@ -169,7 +168,7 @@ def get_cluster_value(cluster: Cluster, key: str) -> float | None:
 
 
 def _set_cluster_field(cluster: Cluster, key: str, value: float | str) -> Cluster:
-    data = cluster.model_dump(exclude_none=True, exclude={"origins", "measured"})
+    data = cluster.model_dump(exclude_none=True)
     known = [*CLUSTER_SETTERS, *nested_key_paths(data)]
     segments = list(_split_key_path(key))
     parent: Any = data
@@ -193,7 +192,19 @@ def _set_cluster_field(cluster: Cluster, key: str, value: float | str) -> Cluste
         updated = type(cluster).model_validate(data)
     except ValidationError as error:
         raise ClusterError(f"{key} = {value}: {error.errors()[0]['msg']}") from error
-    return updated.model_copy(update={"measured": cluster.measured})
+    return updated
+
+
+def nested_key_paths(data: Any, prefix: str = "") -> Iterator[str]:
+    """Yield every key path in `data`, e.g. `nodes[0].device.flops.fp32`, including tables and lists."""
+    if prefix:
+        yield prefix
+    if isinstance(data, Mapping):
+        for key, value in data.items():
+            yield from nested_key_paths(value, f"{prefix}.{key}" if prefix else str(key))
+    elif isinstance(data, list | tuple):
+        for index, value in enumerate(data):
+            yield from nested_key_paths(value, f"{prefix}[{index}]")
 
 
 def _split_key_path(key: str) -> Iterator[str | int]:

@@ -13,13 +13,6 @@ from geartrain.simulator.cluster.files import (
 )
 from geartrain.simulator.cluster.gpu_servers import typical_cluster
 from geartrain.simulator.cluster.injected_faults import FaultAction, InjectedFault, RecoveryTimes
-from geartrain.simulator.cluster.measurements import (
-    CollectiveTime,
-    Measurements,
-    RankPairMeasurement,
-    bus_bandwidth_factor,
-    find_provenance,
-)
 from geartrain.simulator.cluster.overrides import LinkOverride, NodeOverride, Overrides, PairOverride, Straggler
 from geartrain.simulator.cluster.placement import DeviceSpeed, Placement
 from geartrain.simulator.cluster.spec import (
@@ -39,19 +32,16 @@ from geartrain.simulator.cluster.topology import Link, Route, Topology, build_to
 __all__ = [
     "FaultAction",
     "Cluster",
-    "CollectiveTime",
     "CollectivesConfig",
     "Device",
     "Host",
     "Link",
     "Matrix",
-    "Measurements",
     "NodeGroup",
     "NodeOverride",
     "Overrides",
     "DeviceSpeed",
     "PairOverride",
-    "RankPairMeasurement",
     "Placement",
     "InjectedFault",
     "PresetSummary",
@@ -68,14 +58,12 @@ __all__ = [
     "LinkSpec",
     "LinkOverride",
     "build_topology",
-    "bus_bandwidth_factor",
     "dump_cluster",
     "list_devices",
     "list_presets",
     "load_cluster",
     "load_device",
     "local_cluster",
-    "find_provenance",
     "parse_cluster",
     "resolve_gpu_name",
     "typical_cluster",

@@ -2,7 +2,6 @@
 
     load_cluster("ethernet-25g")      a preset by name
     load_cluster("my/cluster.toml")   a file: a pathlib.Path, or a string with a separator or a file suffix
-    load_cluster("all_reduce.txt")    the output of nccl-tests
     dump_cluster(cluster)             TOML that round-trips
 
 An invalid file raises a single `ClusterError` that lists every problem with its key.
@@ -19,8 +18,6 @@ from geartrain.common.units import POWER, format_bandwidth, format_flops, format
 from geartrain.simulator.cluster.availability_trace import parse_availability
 from geartrain.simulator.cluster.device import Device, load_device
 from geartrain.simulator.cluster.injected_faults import RecoveryTimes
-from geartrain.simulator.cluster.nccl_tests_cluster import cluster_from_nccl_tests
-from geartrain.simulator.cluster.nccl_tests_output import is_nccl_tests_output
 from geartrain.simulator.cluster.overrides import Overrides
 from geartrain.simulator.cluster.parsing import (
     is_path,
@@ -48,7 +45,6 @@ _OMITTED_DEFAULTS: dict[str, object] = {
     "recovery": RecoveryTimes(),
     "event_time_scale": 1.0,
     "batch_split": "equal",
-    "origins": {},
 }
 """Fields that are omitted from a dumped file when they have these default values."""
 
@@ -57,11 +53,10 @@ _TRAINING_DTYPES = ("fp32", "bf16", "fp16")
 
 
 def load_cluster(name_or_path: str | Path) -> Cluster:
-    """Load a cluster preset, TOML file or nccl-tests output. Raises `UnknownNameError` or `ClusterError`."""
+    """Load a cluster preset or TOML file. Raises `UnknownNameError` or `ClusterError`."""
     if is_path(name_or_path):
         content = read_text(name_or_path, "cluster file", ClusterError)
-        parse = cluster_from_nccl_tests if is_nccl_tests_output(content) else parse_cluster
-        return parse(content, str(name_or_path))
+        return parse_cluster(content, str(name_or_path))
     text = str(name_or_path)
     if text == LOCAL_CLUSTER_NAME:
         return local_cluster()

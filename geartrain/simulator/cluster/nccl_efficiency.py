@@ -16,7 +16,6 @@ from pathlib import Path
 import numpy as np
 from pydantic import TypeAdapter
 
-from geartrain.simulator.cluster.measurements import bus_bandwidth_factor
 from geartrain.simulator.cluster.spec import LinkSpec
 
 NCCL_EFFICIENCY_FILE = Path(__file__).with_suffix(".json")
@@ -51,6 +50,22 @@ def _load_collective_efficiencies() -> Mapping[str, Mapping[str, Mapping[int, Co
     """Return the fitted coefficients by GPU, collective type and group size."""
     schema = TypeAdapter(dict[str, dict[str, dict[int, CollectiveEfficiency]]])
     return schema.validate_json(NCCL_EFFICIENCY_FILE.read_bytes())
+
+
+def bus_bandwidth_factor(kind: str, num_ranks: int) -> float:
+    """Return the busiest link's traffic as a multiple of a collective's size, for the best algorithm.
+
+        all_reduce                                 2 (n - 1) / n
+        all_gather, reduce_scatter, all_to_all     (n - 1) / n
+        broadcast, reduce                          1
+
+    Source: the convention of NCCL's tests, as used by Ren, Yoo and Hoisie (2019, arXiv 1905.08764); the factors are
+    recalled, not read there.
+    """
+    if kind in ("broadcast", "reduce"):
+        return 1.0
+    share = (num_ranks - 1) / num_ranks
+    return 2 * share if kind == "all_reduce" else share
 
 
 def intra_node_collective_seconds(gpu: str, kind: str, num_ranks: int, nbytes: int, link: LinkSpec) -> float | None:

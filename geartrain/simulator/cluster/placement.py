@@ -14,7 +14,6 @@ from geartrain.common.errors import PlacementError
 from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.core.services import SWITCH_NODE_INDEX, ServicePlacement
 from geartrain.simulator.cluster.device import Device
-from geartrain.simulator.cluster.measurements import CollectiveTimeCurve
 from geartrain.simulator.cluster.overrides import Straggler
 from geartrain.simulator.cluster.spec import (
     Cluster,
@@ -36,6 +35,9 @@ class DeviceSpeed:
     speed: float = 1.0
     jitter: float = 0.0
     straggler: Straggler | None = None
+
+
+_NOMINAL_SPEED = DeviceSpeed(1.0)
 
 
 class Placement:
@@ -64,7 +66,6 @@ class Placement:
         links: All links between those nodes. Routes refer to them by index.
         num_network_links: How many of the links connect nodes. They come first, and those inside nodes follow.
         num_private_links: How many of those belong to a single pair of workers. They come first among them.
-        contention: Contention between the workers, if the cluster has a measurement.
         speeds: Speed of each node, to which local batch sizes are proportional; None for an even split.
         cache: Results that other modules have computed for this placement, under their own keys.
 
@@ -109,9 +110,7 @@ class Placement:
         self._slots = tuple(slots)
         self.nodes = tuple(node for node, _ in slots)
         self._groups = tuple(cluster.node(node)[0] for node in range(self.num_nodes))
-        self.contention = cluster.measured.node_contention(self.num_workers) if cluster.measured else None
-        self._default_speed = DeviceSpeed(1 / self.contention.slowdown if self.contention else 1.0)
-        self._speed_overrides = _resolve_speed_overrides(cluster, self._groups, self._default_speed.speed)
+        self._speed_overrides = _resolve_speed_overrides(cluster, self._groups)
         self._topology = build_topology(cluster, self.num_nodes)
         self.links: tuple[Link, ...] = self._topology.links
         self.num_network_links = self._topology.num_network_links
@@ -160,21 +159,12 @@ class Placement:
         return "worker" if rank < self.num_workers else self.services[rank - self.num_workers].name
 
     def device_speed(self, rank: int) -> DeviceSpeed:
-        """Return the speed, jitter and straggling of the rank's device, after overrides and contention."""
-        return self._speed_overrides.get(self._slots[rank], self._default_speed)
+        """Return the speed, jitter and straggling of the rank's device, after overrides."""
+        return self._speed_overrides.get(self._slots[rank], _NOMINAL_SPEED)
 
     def speed(self, rank: int) -> float:
         """Return the compute speed multiplier of the rank's device, 1 by default."""
         return self.device_speed(rank).speed
-
-    @property
-    def overlap_slowdown(self) -> float:
-        """Compute seconds lost per second of overlapped communication, or 0 if not measured."""
-        return self.contention.overlap_slowdown if self.contention else 0.0
-
-    def collective_time_curve(self, kind: str, num_ranks: int) -> CollectiveTimeCurve | None:
-        """Return the measured curve of time over message size for a collective type and group size, or None."""
-        return self.cluster.measured.collective_time_curve(kind, num_ranks) if self.cluster.measured else None
 
     @cached_property
     def representative_ranks(self) -> tuple[int, ...]:
@@ -380,23 +370,17 @@ def _allocate_devices(cluster: Cluster, first: int, count: int) -> list[_DeviceS
     )
 
 
-def _resolve_speed_overrides(
-    cluster: Cluster, groups: Sequence[NodeGroup], base_speed: float
-) -> dict[tuple[int, int], DeviceSpeed]:
-    """Return the speed of each overridden `(node, device)`. The last override to set a key wins.
-
-    Args:
-        base_speed: Speed that an override's factor multiplies.
-    """
+def _resolve_speed_overrides(cluster: Cluster, groups: Sequence[NodeGroup]) -> dict[tuple[int, int], DeviceSpeed]:
+    """Return the speed of each overridden `(node, device)`. The last override to set a key wins."""
     speeds: dict[tuple[int, int], DeviceSpeed] = {}
     for override in cluster.overrides.nodes:
         matched = cluster.find(override.node)
         for node in range(matched.start, min(matched.stop, len(groups))):
             devices: Iterable[int] = range(groups[node].devices_per_node)
             for device in devices if override.device is None else (override.device,):
-                old = speeds.get((node, device), DeviceSpeed(base_speed))
+                old = speeds.get((node, device), _NOMINAL_SPEED)
                 speeds[node, device] = DeviceSpeed(
-                    old.speed if override.speed is None else override.speed * base_speed,
+                    old.speed if override.speed is None else override.speed,
                     old.jitter if override.jitter is None else override.jitter,
                     old.straggler if override.straggler is None else override.straggler,
                 )

@@ -6,13 +6,12 @@ also accepts a number in SI units (seconds, bytes, bytes per second, FLOP per se
     Cluster
     ├── nodes: NodeGroup ...      `count` identical nodes, each with `devices_per_node` identical devices
     ├── topology                  Star | TwoLevelTopology | Matrix: inter-node and intra-node links
-    ├── overrides                 exceptions for individual nodes, links and pairs
-    └── origins, measured         provenance of the constants, and raw measurements
+    └── overrides                 exceptions for individual nodes, links and pairs
 """
 
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
@@ -50,7 +49,6 @@ from geartrain.simulator.cluster.fields import (
     validate_not_empty,
 )
 from geartrain.simulator.cluster.injected_faults import InjectedFault, RecoveryTimes
-from geartrain.simulator.cluster.measurements import Measurements, ProvenanceStr, provenance_errors
 from geartrain.simulator.cluster.overrides import Overrides
 
 _MAX_MATRIX_NODES = 512
@@ -350,8 +348,6 @@ class Cluster(FrozenSpec):
         event_time_scale: Seconds of `events` and `recovery` per second of the run, so that a short run can model a long
             one.
         batch_split: Batch split across workers: "equal", or "speed" for proportional to device speed.
-        origins: Provenance of each constant by key path: "measured: ...", "given: ..." or "default: ...".
-        measured: Raw measurements from `geartrain calibrate`.
     """
 
     name: IdentifierStr
@@ -366,8 +362,6 @@ class Cluster(FrozenSpec):
     recovery: RecoveryTimes = RecoveryTimes()
     event_time_scale: Annotated[float, Field(gt=0)] = 1.0
     batch_split: Literal["equal", "speed"] = "equal"
-    origins: Mapping[str, ProvenanceStr] = {}
-    measured: Measurements | None = None
 
     def __hash__(self) -> int:
         return hash((self.name, self.source, self.nodes, self.topology, self.collectives, self.overrides))
@@ -387,9 +381,6 @@ class Cluster(FrozenSpec):
         # References to nodes are checked only if the node groups are valid.
         problems = [*_node_group_errors(self)] or [*_topology_errors(self), *_override_errors(self)]
         problems = problems or [*_overrides_without_effect(self), *fault_target_errors(self, self.events)]
-        if self.origins and not problems:
-            data = self.model_dump(mode="json", exclude_none=True, exclude={"origins"})
-            problems = [*provenance_errors(data, self.origins)]
         if problems:
             raise ValueError("\n".join(problems))
         return self

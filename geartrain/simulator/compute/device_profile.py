@@ -42,11 +42,9 @@ _JSON_NATIVE_FIELDS = (
     "num_threads",
     "source",
     "queued",
-    "errors",
     "origins",
     "cache",
     "cache_rate",
-    "kernel_time_used",
 )
 _STRATEGY_OPS = frozenset({"add", "copy", "merge", "move", "quantise", "reduce", "restore", "squares", "update"})
 """Names of the non-ATen operations, such as quantization, whose time distributed strategies add to a step."""
@@ -82,11 +80,9 @@ class DeviceProfile:
         curves: Time over bytes for each kernel class.
         fits: Matmul fits by class and dtype: "product/fp32", "convolution3x3/fp32", "convolution_backward3x3/fp32".
         overheads: Host overheads.
-        errors: For each class, the number of held-out kernels and their mean and worst relative error.
-        origins: Provenance of each constant, as in `Cluster.origins`.
+        origins: Source of each constant by key path: "measured: ...", "given: ..." or "default: ...".
         cache, cache_rate: Size in bytes and bytes per second of the last-level cache. If set, embedding lookups use the
             cache model instead of their curve.
-        kernel_time_used: For an imported GPU trace, the fraction of its compute kernels' time that the fits cover.
     """
 
     name: str
@@ -99,11 +95,9 @@ class DeviceProfile:
     curves: Mapping[KernelClass, KernelTimeCurve]
     fits: Mapping[str, MatmulTimeFit]
     overheads: HostOverheads
-    errors: Mapping[KernelClass, tuple[int, float, float]]
     origins: Mapping[str, str]
     cache: int | None = None
     cache_rate: float | None = None
-    kernel_time_used: float | None = None
 
     def save(self, path: str | Path) -> None:
         """Write the profile as JSON."""
@@ -159,7 +153,6 @@ class _ProfileFileSchema:
     num_threads: int
     source: str
     queued: bool
-    errors: Mapping[KernelClass, tuple[int, float, float]]
     origins: Mapping[str, str]
     cache: Annotated[int, Field(ge=1, le=BYTE_SIZE.max_value)] | None
     cache_rate: Annotated[float, Field(ge=BANDWIDTH.min_value, le=BANDWIDTH.max_value)] | None
@@ -169,7 +162,6 @@ class _ProfileFileSchema:
     ]
     fits: Mapping[str, MatmulTimeFit]
     overheads: HostOverheads
-    kernel_time_used: float | None = None
 
 
 def list_profiles() -> list[str]:
@@ -335,8 +327,6 @@ class ProfiledCompute(ComputeModel):
         mode = "host and device in parallel" if profile.queued else "host and device in sequence"
         origin = ", ".join(filter(None, (profile.host, profile.date, mode)))
         lines = [f"times from the profile {profile.name} of {origin}: {profile.source}"]
-        if profile.kernel_time_used is not None:
-            lines.append(f"the profile covers {profile.kernel_time_used:.0%} of the kernel time in its trace")
         if counts:
             shown = ", ".join(f"{name} ({count})" for name, count in counts.most_common(5))
             lines.append(f"not in the profile, so estimated: {counts.total()} kernels or layers, {shown}")

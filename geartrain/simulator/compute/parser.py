@@ -40,9 +40,7 @@ def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -
         return ProfiledCompute(load_profile(rest), path=rest)
     if text == "measured":
         if measure is None:
-            raise ConfigurationError(
-                "'measured' needs a task to run; use 'profile:FILE' for times that were measured earlier"
-            )
+            raise ConfigurationError("'measured' needs a task to run; for a workload, use 'fitted' or 'profile:NAME'")
         return MeasuredCompute(measure())
     known = [
         "fitted",

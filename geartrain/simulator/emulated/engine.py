@@ -77,7 +77,6 @@ class EmulatedEngine(Engine):
     """
 
     name: ClassVar[str] = "emulated"
-    capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "real_network"})
 
     def __init__(self, compute: ComputeModel | None = None, timeout: float = DEFAULT_TIMEOUT) -> None:
         self.compute = compute

@@ -126,7 +126,7 @@ _NO_OVERHEAD = FrameworkTiming(collective_efficiency=1.0, overlap_slowdown=0.0, 
 
 
 def with_framework_timing(compute_model: ComputeModel, framework: FrameworkProfile, device: Device) -> ComputeModel:
-    """Add a training framework's overheads to the built-in GPU kernel times, for which they were calibrated.
+    """Add a training framework's overheads to the built-in GPU kernel times, to which they were fitted.
 
     Other compute models, and devices without measured kernels, are left as the user has described them.
     """

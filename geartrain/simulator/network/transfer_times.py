@@ -155,14 +155,7 @@ def route_collective(
     else:
         cost = _route_multi_channel_collective(placement, kind, chosen, ranks, nbytes, element_size, root)
     cost = _apply_nccl_intra_node_timing(placement, cost, kind, ranks, nbytes)
-    if (measured_seconds := _nccl_tests_seconds(placement, kind, ranks, nbytes)) is not None:
-        return _rescale_collective_duration(placement, cost, measured_seconds)
-    return replace(
-        cost,
-        overhead_seconds=collective_overhead_seconds(
-            placement, kind, len(ranks), nbytes, cost.overhead_seconds, cost.transmission_seconds
-        ),
-    )
+    return replace(cost, overhead_seconds=max(0.0, cost.overhead_seconds))
 
 
 def route_uneven_all_to_all(
@@ -208,20 +201,6 @@ def _apply_nccl_intra_node_timing(
     if local_ranks < len(ranks) and seconds <= cost.overhead_seconds + cost.transmission_seconds:
         return cost
     return _rescale_collective_duration(placement, cost, seconds)
-
-
-def _nccl_tests_seconds(placement: Placement, kind: str, ranks: Sequence[int], nbytes: int) -> float | None:
-    """Return a collective's time from the cluster's nccl-tests results, or None if they do not cover it."""
-    measured = placement.cluster.measured
-    topology = placement.cluster.topology
-    if measured is None or not measured.tables or not isinstance(topology, SwitchedTopology):
-        return None
-    num_nodes = len({placement.nodes[rank] for rank in ranks})
-    link = topology.intra_node if num_nodes == 1 else topology.link
-    for table in measured.tables:
-        if link is not None and (table.kind, table.ranks, table.nodes) == (kind, len(ranks), num_nodes):
-            return table.seconds(nbytes, link.bandwidth, link.latency)
-    return None
 
 
 def _rescale_collective_duration(placement: Placement, cost: RoutedCollective, seconds: float) -> RoutedCollective:
@@ -421,16 +400,14 @@ def _uniform_network_cost(
         not placement.homogeneous
         or max(ranks) >= placement.num_workers
         or algorithm in CHANNEL_ALGORITHMS.get(kind, {})
-        or _nccl_tests_seconds(placement, kind, ranks, nbytes) is not None
     ):
         return None
     plan = plan_collective(kind, len(ranks), nbytes, element_size=element_size, algorithm=algorithm)
     route = placement.route(ranks[0], ranks[1])
     up, down = (placement.links[link].capacity for link in route.links)
     busy = max(max(plan.sent) / up, max(plan.received) / down)
-    planned = max(0.0, plan.fixed_time(route.delay, min(up, down))) + _launch_overhead(placement, ranks)
+    overhead = max(0.0, plan.fixed_time(route.delay, min(up, down))) + _launch_overhead(placement, ranks)
     sent = list(zip(plan.sent, plan.messages, strict=True))
-    overhead = collective_overhead_seconds(placement, kind, len(ranks), nbytes, planned, busy)
     return CommTime(overhead + busy, network=busy), sent
 
 
@@ -442,19 +419,3 @@ def time_with_link_contention(placement: Placement, collectives: Sequence[Routed
             loads[link] += load
     overhead = max((collective.overhead_seconds for collective in collectives), default=0.0)
     return comm_time(placement, overhead + busiest_link_seconds(placement, loads), loads)
-
-
-def collective_overhead_seconds(
-    placement: Placement, kind: str, num_ranks: int, nbytes: int, planned: float, busy: float
-) -> float:
-    """Return the seconds of a collective during which its busiest link is idle.
-
-    A measured curve, if any, sets the total time. The link's busy time stays the same, so competing traffic is still
-    slowed.
-
-    Args:
-        planned: Idle seconds according to the algorithm's model.
-        busy: Seconds of transmission on the busiest link.
-    """
-    curve = placement.collective_time_curve(kind, num_ranks)
-    return max(0.0, planned if curve is None else curve.seconds(nbytes) - busy)

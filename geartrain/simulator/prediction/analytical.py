@@ -81,8 +81,9 @@ def step_overheads(
     spec: RunSpec, placement: Placement, cost: Cost, memory: Sequence[RankMemory]
 ) -> tuple[float, float]:
     """Return the seconds that the training loop and overlap, and those that a nearly full device, add to a step."""
-    simulated = not CostModel.of(spec.strategy).is_analytical
-    overhead = metrics.overlap_overhead(spec, placement, cost.kernel_overlap, simulated=simulated)
+    overhead = 0.0
+    if CostModel.of(spec.strategy).is_analytical:
+        overhead = metrics.overlap_overhead(spec, cost.kernel_overlap)
     return overhead, metrics.memory_pressure_overhead(spec, memory, cost.step_time)
 
 

@@ -101,7 +101,7 @@ def weigh_error_causes(
     framework = spec.framework_profile
     is_measured = framework.measured_runs > 0 and not framework.validated_on
     # A slow link also exposes the communication that is predicted to be hidden.
-    pcie = min(1.0, exposed + hidden) if _uses_unmeasured_pcie(spec.cluster, spec.ranks) else 0.0
+    pcie = min(1.0, exposed + hidden) if _uses_pcie(spec.cluster, spec.ranks) else 0.0
     return {
         "typical": 1.0,
         "framework": float(not is_measured),
@@ -119,12 +119,11 @@ def has_experts(workload: Workload) -> bool:
     return contains_op(workload.layers, "_grouped_mm")
 
 
-def _uses_unmeasured_pcie(cluster: Cluster, num_workers: int) -> bool:
+def _uses_pcie(cluster: Cluster, num_workers: int) -> bool:
     link = cluster.topology.intra_node
     if link is None or link.transport is None or link.transport.name != "PCIe":
         return False
-    is_measured = cluster.measured is not None and bool(cluster.measured.tables)
-    return min(num_workers, cluster.nodes[0].devices_per_node) > 1 and not is_measured
+    return min(num_workers, cluster.nodes[0].devices_per_node) > 1
 
 
 def _borrows_kernel_times(cluster: Cluster) -> bool:

@@ -24,17 +24,13 @@ _MEMORY_PRESSURE_RANGE = (0.88, 0.94)
 _FULL_GPU_SLOWDOWN = 0.06
 
 
-def overlap_overhead(spec: RunSpec, placement: Placement, hidden: float, *, simulated: bool) -> float:
+def overlap_overhead(spec: RunSpec, hidden: float) -> float:
     """Return the seconds per step lost to communication that slows down compute.
 
-    This is a slowdown factor times `hidden`, the seconds of communication overlapped with
-    compute. The constants come from calibration or, for GPUs, from the framework profile. A `simulated` step
-    already includes the framework's slowdown.
+    This is the framework's slowdown factor times `hidden`, the seconds of communication overlapped with compute. A
+    simulated step already includes it.
     """
-    slowdown = placement.overlap_slowdown
-    if not slowdown and not simulated:
-        slowdown = framework_comm_overheads(spec.framework_compute_model).overlap_slowdown
-    return slowdown * hidden
+    return framework_comm_overheads(spec.framework_compute_model).overlap_slowdown * hidden
 
 
 def launch_seconds(spec: RunSpec, cost: Cost) -> float:

@@ -66,11 +66,9 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     assert mean is not None, "a finished run has steps"
     cost = estimate_step_cost(spec, placement)
     memory = rank_memory(cost, placement, spec.workload)
-    overhead = metrics.overlap_overhead(spec, placement, mean.hidden_communication, simulated=True)
     memory_pressure = metrics.memory_pressure_overhead(spec, memory, mean.step_time)
-    overhead += memory_pressure
-    compute = mean.compute + overhead
-    step_time = mean.step_time + overhead
+    compute = mean.compute + memory_pressure
+    step_time = mean.step_time + memory_pressure
     joules = metrics.energy_per_step(placement, step_time, compute)
     samples: float = spec.batch
     if spec.strategy.requirements.dynamic_batch_size:

@@ -166,7 +166,7 @@ class SimulatedEngineFactory(EngineFactory):
         return [*notes, *self._device_notes]
 
     def _measure_op_timings(self) -> TimingTable:
-        from geartrain.simulator.calibration.op_timing import measure_op_timing_table
+        from geartrain.simulator.runs.op_timing import measure_op_timing_table
 
         assert self._task is not None, "a workload cannot be measured"
         if self._saved_timings:
@@ -196,7 +196,6 @@ class EmulatedEngineFactory(EngineFactory, Engine):
     """
 
     name = "emulated"
-    capabilities = frozenset({"real_time"})
 
     def __init__(self, compute: str | ComputeModel | None, timeout: str | None) -> None:
         from geartrain.simulator.emulated.engine import EmulatedEngine

@@ -402,7 +402,7 @@ def _trace_task(task: Task) -> Workload:
 
 def _measure_task(task: Task, runs: Sequence[Run]) -> ComputeModel:
     """Time the task's operators on this machine, at the local batch sizes of all `runs` that train it."""
-    from geartrain.simulator.calibration.op_timing import measure_op_timing_table  # slow to import
+    from geartrain.simulator.runs.op_timing import measure_op_timing_table  # slow to import
 
     sizes = set()
     for run in runs:

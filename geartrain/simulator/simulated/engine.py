@@ -100,7 +100,6 @@ class SimulatedEngine(Engine):
     """
 
     name: ClassVar[str] = "simulated"
-    capabilities: ClassVar[frozenset[str]] = frozenset({"virtual_time", "meta"})
 
     def __init__(
         self,

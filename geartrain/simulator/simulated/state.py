@@ -119,8 +119,7 @@ class SimulationState:
         self.placement = placement
         timing = framework_comm_overheads(compute)
         self.collective_efficiency = timing.collective_efficiency
-        # A slowdown that was calibrated for the cluster replaces the framework's, and `predict` adds it.
-        self.overlap_slowdown = 0.0 if placement.overlap_slowdown else timing.overlap_slowdown
+        self.overlap_slowdown = timing.overlap_slowdown
         self.network = FluidNetwork([link.capacity * self.collective_efficiency for link in placement.links])
         self.scheduler = Scheduler(self.network, explain)
         self.compute_pool = ComputePool()

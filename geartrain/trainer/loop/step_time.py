@@ -59,14 +59,18 @@ def estimate_step_time(ctx: Context, flop: float, dtype: torch.dtype) -> float:
 
     This is for a step that does not fit on the device as a whole.
     """
+    return flop / (_MATMUL_FRACTION * measure_matmul_rate(ctx, dtype))
+
+
+def measure_matmul_rate(ctx: Context, dtype: torch.dtype) -> float:
+    """Return the FLOP per second at which this worker multiplies large matrices. It takes about a second."""
     size = _CPU_MATRIX_SIZE if ctx.device.type == "cpu" else _GPU_MATRIX_SIZE
     matrix = torch.full((size, size), 1 / size, dtype=dtype, device=ctx.device)
 
     def multiply() -> None:
         torch.mm(matrix, matrix)
 
-    flop_per_second = 2 * size**3 / max(time_repeatedly(ctx, multiply), _MIN_SECONDS)
-    return flop / (_MATMUL_FRACTION * flop_per_second)
+    return 2 * size**3 / max(time_repeatedly(ctx, multiply), _MIN_SECONDS)
 
 
 def _time_task(ctx: Context, task: Task, num_samples: int) -> float:

@@ -279,15 +279,6 @@ def test_in_backward_is_true_in_hooks_but_not_final_callbacks():
     assert not torch_compat.in_backward()
 
 
-def test_composite_ops_are_detected():
-    """`linear` is composite; `addmm`, which it lowers to, and views are not."""
-    kinds = {
-        name: torch_compat.is_composite_op(f"aten::{name}")
-        for name in ("linear", "conv2d", "addmm", "convolution", "t")
-    }
-    assert kinds == {"linear": True, "conv2d": True, "addmm": False, "convolution": False, "t": False}
-
-
 def test_groups_count_their_collectives():
     """The count is used to detect optimizers that communicate."""
     group = torch_compat.make_gloo_group(dist.HashStore(), 0, 1)

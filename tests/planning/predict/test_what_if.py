@@ -10,7 +10,6 @@ from geartrain.planning.predict.what_if import (
     with_unlimited_nodes,
 )
 from geartrain.simulator.cluster import LinkSpec, Matrix, TwoLevelTopology, load_cluster
-from geartrain.simulator.cluster.measurements import Measurements
 from tests.simulator.prediction.toy_setup import cluster, mixed_cluster
 
 MULTI_DEVICE = cluster(per_node=2, inner=LinkSpec(bandwidth=1e10, latency=1e-6))
@@ -111,11 +110,6 @@ def test_only_the_last_node_group_becomes_unlimited():
     mixed = with_cluster_value(mixed_cluster(cluster(), cluster(memory=1000)), "nodes[1].count", 3)
     assert [group.count for group in mixed.nodes] == [1, 3]
     assert with_unlimited_nodes(mixed) == mixed_cluster(cluster(), cluster(memory=1000))
-
-
-def test_path_keeps_the_measurements():
-    measured = cluster().model_copy(update={"measured": Measurements(ranks=2, backend="gloo")})
-    assert with_cluster_value(measured, "topology.link.latency", 1.0).measured == measured.measured
 
 
 @pytest.mark.parametrize(

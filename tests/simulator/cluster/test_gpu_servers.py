@@ -4,6 +4,7 @@ import pytest
 
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.simulator.cluster import Placement, list_devices, load_device, resolve_gpu_name, typical_cluster
+from geartrain.simulator.cluster.nccl_efficiency import bus_bandwidth_factor
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from tests.simulator.network.concurrent import concurrent_collectives_time
 
@@ -72,3 +73,19 @@ def test_collectives_in_a_node_match_nccl_tests(gpu, kind, ranks, nbytes, micros
     seconds = native_collective_cost(placement, kind, nbytes)[0]
     assert seconds == pytest.approx(microseconds * 1e-6, rel=0.1)
     assert concurrent_collectives_time(placement, kind, nbytes, [range(ranks)]) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(
+    ("kind", "ranks", "factor"),
+    [
+        ("all_reduce", 2, 1.0),
+        ("all_reduce", 8, 1.75),
+        ("broadcast", 8, 1.0),
+        ("reduce", 8, 1.0),
+        ("all_gather", 8, 0.875),
+        ("reduce_scatter", 4, 0.75),
+        ("all_to_all", 4, 0.75),
+    ],
+)
+def test_bus_bandwidth_uses_bus_factor(kind, ranks, factor):
+    assert bus_bandwidth_factor(kind, ranks) == factor

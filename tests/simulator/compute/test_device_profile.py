@@ -34,7 +34,6 @@ def profile(**changed):
         },
         "fits": {"product/fp32": MatmulTimeFit(rate=48.0, halves=(0.0, 0.0, 0.0), overhead=0.5)},
         "overheads": HostOverheads(between=0.1, before={"default": 0.2}, after={}, inside={}, launch=0.3),
-        "errors": {"elementwise": (4, 0.1, 1 / 3)},
         "origins": {"device": "given: by hand"},
     }
     return DeviceProfile(**{**given, **changed})

@@ -84,7 +84,7 @@ def test_compute_model_string_round_trips(text):
         ("constant:10", UnitError, "has no unit"),
         ("roofline:efficency=1", ConfigurationError, "efficiency=0.5"),
         ("roofline:efficiency=2", ConfigurationError, "fraction"),
-        ("measured", ConfigurationError, "profile:FILE"),
+        ("measured", ConfigurationError, "profile:NAME"),
     ],
 )
 def test_invalid_compute_model_string_raises(text, error, message, workdir):

@@ -6,8 +6,6 @@ import pytest
 
 from benchmarks.accuracy.device_profiles import DEVICES, make
 from geartrain.common.op_cost import EmbeddingLookup, OpCost
-from geartrain.simulator.cluster import find_provenance
-from geartrain.simulator.cluster.measurements import PROVENANCE_PREFIXES
 from geartrain.simulator.compute.device_profile import ProfiledCompute, list_profiles, load_profile
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.compute.parser import parse_compute
@@ -28,8 +26,8 @@ def test_every_constant_has_an_origin(name):
     parts = {"device", "curves", "fits", "overheads", "cache", "cache_rate"}
     keys = [f"{part}.{key}" for part in parts if isinstance(data[part], dict) for key in data[part]]
     keys += [part for part in parts if isinstance(data[part], (int, float))]
-    assert {place for place in keys if find_provenance(place, profile.origins) is None} == set()
-    assert all(text.startswith(tuple(f"{word}: " for word in PROVENANCE_PREFIXES)) for text in profile.origins.values())
+    assert {place for place in keys if not {place, place.partition(".")[0]} & profile.origins.keys()} == set()
+    assert all(text.startswith(("measured: ", "given: ", "default: ")) for text in profile.origins.values())
 
 
 @pytest.mark.parametrize(("batch", "seconds"), [(16, 66.6e-3), (64, 214.5e-3)])

@@ -6,13 +6,11 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, TaskError
 from geartrain.simulator.cluster import LinkSpec
-from geartrain.simulator.cluster.measurements import Measurements, NodeContention
 from geartrain.simulator.compute.models import ConstantCompute
 from geartrain.simulator.costs.cache import CostCache
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import resolve_with_costs
 from geartrain.simulator.prediction.analytical import estimate_step_cost, predict
-from geartrain.simulator.prediction.simulated import simulate
 from geartrain.simulator.step_cost import Traffic
 from tests.simulator.prediction.toy_setup import (
     FLOPS,
@@ -103,19 +101,6 @@ def test_memory_and_whether_it_fits():
     assert not tight.fits
     data = tight.as_json()["memory"]
     assert [(entry["rank"], entry["count"], entry["fits"]) for entry in data] == [(0, 4, False)]
-
-
-@pytest.mark.parametrize("how", [predict, simulate])
-def test_overlapped_communication_slows_compute(how):
-    spec = make_spec("ddp:bucket_size=4MiB")
-    sharing = Measurements(
-        ranks=4, backend="gloo", contention=(NodeContention(ranks=4, slowdown=1.0, overlap_slowdown=0.5),)
-    )
-    shared = spec.cluster.model_copy(update={"measured": sharing})
-    alone, together = how(spec), how(replace(spec, cluster=shared))
-    assert alone.hidden_communication > 0
-    assert together.compute - alone.compute == pytest.approx(alone.hidden_communication / 2)
-    assert together.step_time - alone.step_time == pytest.approx(alone.hidden_communication / 2)
 
 
 def test_json_has_every_key_and_plain_values():

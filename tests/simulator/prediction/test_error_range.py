@@ -7,7 +7,6 @@ import pytest
 
 import geartrain as gt
 from geartrain.simulator.cluster import LinkSpec, typical_cluster
-from geartrain.simulator.cluster.measurements import CollectiveTimeTable, Measurements
 from geartrain.simulator.cluster.spec import Transport
 from geartrain.simulator.compute.kernel_efficiency import load_kernel_efficiencies
 from geartrain.simulator.prediction.analytical import predict
@@ -115,19 +114,10 @@ NO_CAUSES = dict.fromkeys(load_error_widths(), 0.0)
 MEASURED_GPU = load_kernel_efficiencies()["h100-sxm5"].device_name
 
 
-def gpus(transport=None, per_node=2, measured=None):
+def gpus(transport=None, per_node=2):
     protocol = Transport(name=transport, source="chosen") if transport else None
     inner = LinkSpec(bandwidth=1e9, latency=0.0, transport=protocol)
-    return gpu_cluster(name=MEASURED_GPU, per_node=per_node, inner=inner).model_copy(update={"measured": measured})
-
-
-def measurements(*tables):
-    return Measurements(ranks=2, backend="nccl", tables=tables)
-
-
-TABLE = CollectiveTimeTable(
-    kind="all_reduce", ranks=2, nodes=1, link_bandwidth=1e9, link_latency=0.0, overhead=0.0, times=((1024, 1e-3),)
-)
+    return gpu_cluster(name=MEASURED_GPU, per_node=per_node, inner=inner)
 
 
 def test_widths_add_in_squares_on_each_side():
@@ -175,8 +165,6 @@ def test_mean_and_interval_of_a_range():
         ({"cluster": gpus("PCIe", per_node=1)}, {}, {}),
         ({"cluster": mixed_cluster(gpus("PCIe"), gpus("PCIe", per_node=1))}, {}, {"pcie": 0.375}),
         ({"cluster": gpus("NVLink")}, {}, {}),
-        ({"cluster": gpus("PCIe", measured=measurements())}, {}, {"pcie": 0.375}),
-        ({"cluster": gpus("PCIe", measured=measurements(TABLE))}, {}, {}),
     ],
 )
 def test_each_cause_has_its_own_weight(run, step, changed):

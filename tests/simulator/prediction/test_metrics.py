@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from geartrain.simulator.cluster import LinkSpec
-from geartrain.simulator.cluster.measurements import Measurements, NodeContention
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.step_cost import Cost
@@ -26,23 +25,10 @@ INNER = LinkSpec(bandwidth=1e9, latency=0.0)
 AT_PEAK = 0.096  # 32 samples of 12 GFLOP on four devices of 1 TFLOP/s
 
 
-@pytest.mark.parametrize(
-    ("machines", "calibrated", "simulated", "seconds"),
-    [
-        (cluster(), 0.0, False, 0.0),
-        (gpu_cluster(), 0.0, False, 1.0),
-        (gpu_cluster(), 0.0, True, 0.0),
-        (gpu_cluster(), 0.5, False, 2.0),
-        (gpu_cluster(), 0.5, True, 2.0),
-    ],
-)
-def test_calibrated_overlap_slowdown_replaces_that_of_the_framework(machines, calibrated, simulated, seconds):
-    contention = NodeContention(ranks=4, slowdown=1.0, overlap_slowdown=calibrated)
-    measured = Measurements(ranks=4, backend="gloo", contention=(contention,))
-    spec = make_spec(
-        cluster=machines.model_copy(update={"measured": measured}), framework="eager:overlap_slowdown=0.25"
-    )
-    assert metrics.overlap_overhead(spec, spec.placement(), 4.0, simulated=simulated) == seconds
+@pytest.mark.parametrize(("machines", "seconds"), [(cluster(), 0.0), (gpu_cluster(), 1.0)])
+def test_overlapped_communication_slows_only_gpus(machines, seconds):
+    spec = make_spec(cluster=machines, framework="eager:overlap_slowdown=0.25")
+    assert metrics.overlap_overhead(spec, 4.0) == seconds
 
 
 @pytest.mark.parametrize(("strategy", "passes"), [(fixed_cost(), 1), ("ddp:num_microbatches=3", 3)])

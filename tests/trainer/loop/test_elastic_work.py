@@ -14,11 +14,11 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.auto import adaptive, hardware, run_choice
+from geartrain.auto.links import MeasuredLink
 from geartrain.auto.review import Proposal
 from geartrain.auto.step_timer import StepTimer
 from geartrain.elastic.shares import SpeedMeter
 from geartrain.reports.training_page import training_page
-from geartrain.simulator.calibration.p2p_benchmark import MeasuredLink
 from geartrain.trainer.run.backend import Resolution
 from tests.trainer.shared_job import (
     BATCH,

@@ -7,10 +7,10 @@ import pytest
 
 from geartrain.common.errors import TaskError
 from geartrain.common.op_cost import OpCost
-from geartrain.simulator.calibration.op_timing import _build_timing_entries, measure_op_timing_table, time_call
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import MeasuredCompute
 from geartrain.simulator.compute.op_table import TimingTable
+from geartrain.simulator.runs.op_timing import _build_timing_entries, measure_op_timing_table, time_call
 from geartrain.tasks.digits import Digits
 
 
