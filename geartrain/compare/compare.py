@@ -27,12 +27,19 @@ from geartrain.core.task.dry_run import has_batch_norm, validate_task
 from geartrain.core.trace.step_times import WARMUP_STEPS
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.simulator.models.workload_cache import task_workload_if_traceable
 from geartrain.simulator.progress_display import ProgressOption, make_progress
-from geartrain.simulator.runs.arguments import ClusterLike, WorkloadLike, resolve_worker_counts
+from geartrain.simulator.runs.arguments import (
+    ClusterLike,
+    WorkloadLike,
+    fit_worker_counts,
+    resolve_clusters,
+    resolve_worker_counts,
+)
 from geartrain.simulator.runs.engines import create_engines
 from geartrain.simulator.runs.run import Run, expand_run_grid
 from geartrain.strategies.data_parallel.single import Single
@@ -66,6 +73,8 @@ MAX_PERIOD_COVERED_BY_DEFAULT = 1000
 MAX_NUM_SEEDS = 100
 """Largest count that `seeds` accepts. A larger number was probably meant as a seed."""
 
+DEFAULT_WORKER_COUNTS = (2, 4)
+
 
 @accepts_ranks
 def compare(
@@ -74,7 +83,7 @@ def compare(
     workload: WorkloadLike | None = None,
     strategies: StrategyLike | Iterable[StrategyLike] | None = None,
     cluster: ClusterLike | Iterable[ClusterLike] = LOCAL_CLUSTER_NAME,
-    workers: int | Iterable[int] = (2, 4),
+    workers: int | Iterable[int] | None = None,
     batch: int | Iterable[int] | None = None,
     engine: str = "simulated",
     compute: str | ComputeModel | None = None,
@@ -109,6 +118,7 @@ def compare(
             `strategies`, `cluster` and `workers` also accept several values. Default strategies: parameter_server,
             peer_to_peer and ddp, or those written for a specialized task such as a graph. `single` always runs on
             one worker, with the global batch of the most workers, and is ranked against them.
+            Default workers: 2 and 4, or as many as the cluster has.
             Several batch sizes need a target. Every strategy, and one worker, is then reported at its best.
         steps: Number of training steps. Default: 50 for a task, 3 for a workload; more if needed to time a whole
             period of each strategy. With a target, `Task.schedule_steps()` or else 500, and all strategies get equal
@@ -157,12 +167,14 @@ def compare(
     seed_list = parse_seeds(seeds)
     scales = parse_lr_scales(lr_scales)
     batches = parse_batch_sizes(batch)
-    worker_counts = sorted(resolve_worker_counts(workers))
     # These are read twice, which an iterator would not survive.
     if isinstance(strategies, Iterator):
         strategies = list(strategies)
     if isinstance(cluster, Iterator):
         cluster = list(cluster)
+    if workers is None:
+        workers = fit_worker_counts(DEFAULT_WORKER_COUNTS, cluster)
+    worker_counts = sorted(resolve_worker_counts(workers))
 
     with join_launch(timeout, engine) as launch:
         # The user's files that this block reads are fingerprinted, so that resuming notices changes.
@@ -171,7 +183,7 @@ def compare(
                 task=task,
                 workload=workload,
                 strategies=strategies,
-                general_defaults=DEFAULT_STRATEGIES,
+                general_defaults=_default_strategies(cluster, worker_counts[-1]) if strategies is None else (),
                 cluster=cluster,
                 workers=worker_counts,
                 batch=batches[0] if batches else None,
@@ -321,6 +333,15 @@ def _with_batch_sizes(runs: Sequence[Run], batches: Sequence[int]) -> list[Run]:
             )
         repeated += [unchecked_copy(run, batch=batch) for batch in batches]
     return repeated
+
+
+def _default_strategies(cluster: ClusterLike | Iterable[ClusterLike], workers: int) -> tuple[str, ...]:
+    """Return `DEFAULT_STRATEGIES`. If the workers leave no node for the parameter server, it shares theirs."""
+    for resolved in resolve_clusters(cluster):
+        if resolved.num_nodes is not None and Placement(resolved, workers).num_nodes == resolved.num_nodes:
+            colocated = "parameter_server:placement=colocated"
+            return tuple(colocated if name == "parameter_server" else name for name in DEFAULT_STRATEGIES)
+    return DEFAULT_STRATEGIES
 
 
 def _with_single_on_one_worker(runs: Sequence[Run]) -> list[Run]:

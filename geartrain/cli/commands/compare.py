@@ -85,8 +85,11 @@ def compare(
         typer.Option(metavar="LIST", help="Comma-separated presets (geartrain list clusters) or TOML files."),
     ] = "local",
     workers: Annotated[
-        str, typer.Option(metavar="LIST", help="Numbers of workers, comma-separated; servers are extra.")
-    ] = "2,4",
+        str | None,
+        typer.Option(
+            metavar="LIST", help="Numbers of workers, comma-separated; servers are extra. (default: 2,4, if they fit)"
+        ),
+    ] = None,
     engine: Annotated[
         str,
         typer.Option(
@@ -216,7 +219,7 @@ def compare(
         "workload": workload,
         "strategies": strategies,
         "cluster": cluster,
-        "workers": parse_worker_counts(workers),
+        "workers": None if workers is None else parse_worker_counts(workers),
         "batch": None if batch is None else parse_batch_sizes(batch),
         "engine": engine,
         "compute": compute,
@@ -255,7 +258,7 @@ def compare(
         reject_engine_under_launcher(arguments["engine"])
         if plot and launch.rank == 0:
             check_figure_path(plot, overwrite or resumes)
-            if arguments.get("workload") and len(set(arguments["workers"])) == 1:
+            if arguments.get("workload") and len(set(arguments["workers"] or ())) == 1:
                 raise ConfigurationError("--plot has no loss to draw for a workload; give --task, or --workers 2,4,8")
         return gt.compare(
             **arguments,

@@ -120,7 +120,9 @@ def _expand_grid(job: PredictOptions) -> list[RunSpec]:
             )
         options["batch"], options["batch_per_worker"] = next(iter(batches), (None, job.micro_batch))
     if job.gpu is None:
-        cluster = LOCAL_CLUSTER_NAME if job.cluster is None else job.cluster
+        cluster = arguments.resolve_clusters(LOCAL_CLUSTER_NAME if job.cluster is None else job.cluster)
+        if not any(config.ranks for config in configs):
+            default_counts = arguments.fit_worker_counts(default_counts, cluster)
         workers = default_counts if job.workers is None else job.workers
         runs = expand_run_grid(cluster=cluster, strategies=strategies, workers=workers, **options)
     else:

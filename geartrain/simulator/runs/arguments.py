@@ -149,6 +149,16 @@ def resolve_worker_counts(value: int | Iterable[int]) -> list[int]:
     return list(dict.fromkeys(resolve_worker_count(item) for item in _as_nonempty_list("workers", value, "integers")))
 
 
+def fit_worker_counts(counts: Iterable[int], cluster: ClusterLike | Iterable[ClusterLike]) -> list[int]:
+    """Return the default worker `counts`, each lowered to the number of devices of the smallest cluster."""
+    fitted = list(counts)
+    for resolved in resolve_clusters(cluster):
+        if resolved.num_nodes is not None:
+            num_devices = sum(len(nodes) * group.devices_per_node for group, nodes in resolved.node_group_ranges())
+            fitted = [min(count, num_devices) for count in fitted]
+    return list(dict.fromkeys(fitted))
+
+
 def default_compute_model(task: Task | None, cluster: Cluster) -> str:
     """Return how to estimate operator times by default: "measured" for a task on this machine, else "fitted"."""
     if task is None or cluster.name != LOCAL_CLUSTER_NAME:

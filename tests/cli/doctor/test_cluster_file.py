@@ -20,11 +20,11 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 DOCTOR = ["-m", "geartrain", "doctor", "--json", "--device", "cpu", "--cluster-out"]
 
 
-def assert_usable(capsys, path, workers):
-    job = ["--task", "digits", "--strategies", "ddp", "--workers", workers, "--cluster", path]
+def assert_usable(capsys, path):
+    """The default numbers of workers must fit the machines."""
     for command in (["predict"], ["compare", "--steps", "2", "--jobs", "1"]):
-        code, _, errors = run_cli(capsys, *command, *job)
-        assert code == 0, errors
+        code, text, errors = run_cli(capsys, *command, "--task", "digits", "--cluster", path)
+        assert code == 0, text + errors
 
 
 def test_unequal_nodes_keep_their_devices_and_links():
@@ -76,7 +76,7 @@ def test_one_machine_without_a_launcher(workers, tmp_path, capsys):
     (node,) = load_cluster(path).nodes
     assert (node.count, node.devices_per_node) == (1, workers)
     assert node.device.memory == psutil.virtual_memory().total // workers
-    assert_usable(capsys, path, workers)
+    assert_usable(capsys, path)
 
 
 @pytest.mark.extended
@@ -109,4 +109,4 @@ def test_unequal_nodes_on_a_link_of_known_bandwidth(tmp_path, capsys):
     assert [node.devices_per_node for node in cluster.nodes] == [2, 1]
     # The kernel sets this speed, not the processor. Headers and acknowledgements take a part of it.
     assert rate / 2 < cluster.topology.link.bandwidth < 1.5 * rate
-    assert_usable(capsys, tmp_path / "0.toml", 3)
+    assert_usable(capsys, tmp_path / "0.toml")
