@@ -234,7 +234,7 @@ def compare(
             "count_evaluation": count_evaluation,
             "checkpoint_every": options.checkpoint_every,
             "keep_models": keep_models,
-            "device": device if options.simulates_on_gpu(runs[0]) else None,
+            "device": device if runs[0].simulates_on_gpu(options.device) else None,
             "log_to": log_to,
             "log_every": options.log_every,
         }
@@ -303,7 +303,7 @@ def build_grid(
 
     if jobs is None:
         jobs = 1
-        if runs_here and first.engine == "simulated" and IS_POSIX and not options.simulates_on_gpu(first):
+        if runs_here and first.engine == "simulated" and IS_POSIX and not first.simulates_on_gpu(options.device):
             jobs = max_parallel_runs(2 * model_bytes)  # assuming that a run needs twice the memory of its models
     return Grid(
         runs=runs,

@@ -218,7 +218,7 @@ class Comparison(Result):
 
         # A simulation with the default compute model needs no explanation.
         is_routine = all(self.grid.engines.uses_default_compute(run.cluster) for run in self.grid.runs)
-        if details or not is_routine or self.grid.options.simulates_on_gpu(self.grid.runs[0]):
+        if details or not is_routine or self.grid.runs[0].simulates_on_gpu(self.grid.options.device):
             lines += self.notes
         return lines
 

@@ -292,7 +292,7 @@ class Grid:
             raise ConfigurationError("{} needs a folder for the weights: add {}", keep_models, SOME_FOLDER)
         if self.processes < 1:
             raise ConfigurationError("{}: give at least 1", Option("jobs", self.processes))
-        if self.processes > 1 and self.options.simulates_on_gpu(run):
+        if self.processes > 1 and run.simulates_on_gpu(self.options.device):
             raise ConfigurationError(
                 "{} needs {}: runs at the same time would compete for the GPU",
                 Option("jobs", self.processes),

@@ -35,7 +35,7 @@ def training_key(job: Job) -> Hashable | None:
     if job.is_baseline or run.task is None or run.engine != "simulated" or run.cluster.events:
         return None
     # A replay has no weights to save, and no live curves to send.
-    if options.keep_model or options.checkpoint_every or options.log_to or options.simulates_on_gpu(run):
+    if options.keep_model or options.checkpoint_every or options.log_to or run.simulates_on_gpu(options.device):
         return None
     if learning_depends_on_timing(run.strategy):
         return None

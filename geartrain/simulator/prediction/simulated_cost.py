@@ -168,7 +168,9 @@ class _MetaTrainingProgram:
         rounds.attach(worker, batches)
         budget = None
         if shares_steps(self.strategy, ctx.nodes[: ctx.num_workers]):
-            budget = StepBudget(trainer, ctx, worker, batches, rounds, optimizers=(), has_equal_shares=True)
+            budget = StepBudget(
+                trainer.training_settings, ctx, worker, batches, rounds, optimizers=(), has_equal_shares=True
+            )
         try:
             for step in range(self._steps):
                 ctx.mark_step(step, "begin")

@@ -38,7 +38,6 @@ from geartrain.trainer.run.run import BaseRun, EngineName
 if TYPE_CHECKING:
     from geartrain.core.task.definition import Task
     from geartrain.simulator.prediction.prediction import Prediction
-    from geartrain.trainer.run.options import RunOptions
 
 
 @dataclass(frozen=True, kw_only=True, init=False, repr=False)
@@ -193,8 +192,8 @@ class Run(BaseRun):
         assert self.workload is not None, "a run has a workload or a task"
         return TimingOnlyTask(self.workload)
 
-    def check_options(self, options: RunOptions) -> None:
-        if self.workload and (options.checkpoint_every or options.targets):
+    def check_options(self, *, device: str | None, saves_or_evaluates: bool) -> None:
+        if self.workload and saves_or_evaluates:
             raise ConfigurationError(
                 "a workload is simulated for timing only: it has no checkpoints, loss or metric, so leave out "
                 "{}, {}, {} and {}",
@@ -203,23 +202,23 @@ class Run(BaseRun):
                 Option("target_metric"),
                 Option("evaluate_every"),
             )
-        if options.device and self.engine == "emulated":
+        if device and self.engine == "emulated":
             raise ConfigurationError(
                 "{} does not apply to {}, which computes on the CPU; the devices are those of {}",
-                Option("device", options.device),
+                Option("device", device),
                 Option("engine", "emulated"),
                 Option("cluster"),
             )
-        if options.simulates_on_gpu(self):
+        if self.simulates_on_gpu(device):
             from geartrain.simulator.simulated.accelerator import check_device
 
             if self.task is None:
                 raise ConfigurationError(
                     "{} has no effect on a workload, which computes nothing; the devices are those of {}",
-                    Option("device", options.device),
+                    Option("device", device),
                     Option("cluster"),
                 )
-            check_device(str(options.device))
+            check_device(str(device))
 
     def __repr__(self) -> str:
         shown = {

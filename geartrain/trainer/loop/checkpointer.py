@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
+from geartrain.checkpoint.disks import Disks
 from geartrain.checkpoint.final_model import write_final_weights
 from geartrain.checkpoint.manager import CheckpointManager
 from geartrain.core.adaptation import ExchangeAdapter
@@ -19,11 +21,8 @@ from geartrain.trainer.loop.moving_average import MovingAverage
 from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.run_model import RunModel
+from geartrain.trainer.loop.settings import TrainingSettings
 from geartrain.trainer.loop.work import WorkSource
-
-if TYPE_CHECKING:
-    from geartrain.trainer.loop.trainer import Trainer
-
 
 logger = logging.getLogger(__name__)
 
@@ -77,8 +76,10 @@ class TrainState:
 class Checkpointer:
     """Saves and restores a `TrainState`. Without a `manager`, it saves only the final weights."""
 
-    def __init__(self, trainer: Trainer, ctx: Context, manager: CheckpointManager | None, state: TrainState) -> None:
-        self._trainer = trainer
+    def __init__(
+        self, training: TrainingSettings, ctx: Context, manager: CheckpointManager | None, state: TrainState
+    ) -> None:
+        self._training = training
         self._ctx = ctx
         self._manager = manager
         self._state = state
@@ -99,7 +100,7 @@ class Checkpointer:
         """Keep a recent state in memory, in case a preemption leaves no time to finish the step."""
         manager = self._manager
         if manager is not None and manager.can_keep_reserve and self._state.work_source.waits_for_lost_workers:
-            self._reporter.agreement.keep_reserves(self._trainer.strategy.steps_per_period, manager.write_reserve)
+            self._reporter.agreement.keep_reserves(self._training.strategy.steps_per_period, manager.write_reserve)
 
     def is_scheduled_after(self, step: int) -> bool:
         """Return whether a periodic checkpoint follows `step`."""
@@ -122,7 +123,7 @@ class Checkpointer:
                 logger.debug("Skipping the checkpoint of step %d, because training stops there", completed_steps)
             else:
                 self._save(manager, completed_steps)
-        elif "reserve" in requested and completed_steps < self._trainer.steps:
+        elif "reserve" in requested and completed_steps < self._training.steps:
             self._save(manager, completed_steps, averages=False, in_reserve=True)
 
     def _save(self, manager: CheckpointManager, steps: int, *, averages: bool = True, in_reserve: bool = False) -> None:
@@ -153,14 +154,11 @@ class Checkpointer:
         for steps, path in manager.take_completed().items():
             self._reporter.checkpoint_saved(steps, path)
 
-    def save_final_weights(self) -> None:
-        """Write the final model, if the run has a folder for it."""
-        trainer = self._trainer
-        if trainer.weights_folder is None:
-            return
+    def save_final_weights(self, folder: Path, disks: Disks) -> None:
+        """Write the final model into `folder`, which exists on each of `disks`. All workers call this."""
         select = self._manager.without_rebuilt_parameters if self._manager else dict
         with self._state.run_model.as_averaged_weights():
-            write_final_weights(self._ctx, self._state.worker, trainer.weights_folder, select, trainer.disks)
+            write_final_weights(self._ctx, self._state.worker, folder, select, disks)
 
     def notes(self) -> list[str]:
         """Return remarks for the user on what was resumed."""

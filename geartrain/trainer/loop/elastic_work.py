@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from geartrain.checkpoint.manager import CheckpointManager
 from geartrain.common.errors import ConfigurationError
@@ -14,68 +14,86 @@ from geartrain.common.recipe import Recipe
 from geartrain.core.context import Context
 from geartrain.core.training_step import HookedWorker
 from geartrain.trainer.callbacks import StepMetrics
-from geartrain.trainer.loop.elastic_task import ElasticTaskLoop, describe_rounds
+from geartrain.trainer.loop.early_stopping import StoppingTargets
+from geartrain.trainer.loop.elastic_task import ElasticConfig, ElasticTaskLoop, describe_rounds
 from geartrain.trainer.loop.node_share import ShareSplitter
 from geartrain.trainer.loop.rounds import Rounds
+from geartrain.trainer.loop.settings import TrainingSettings
 from geartrain.trainer.loop.work import Work, WorkSource
-
-if TYPE_CHECKING:
-    from geartrain.trainer.loop.trainer import Trainer
 
 _STEPS_TO_MEASURE = 3
 _LONG_PERIOD = 10
 """With periods of this many steps, a new node's speed is reported early. A slow one would delay a whole period."""
 
 
-def describe_job(trainer: Trainer, ctx: Context, worker: HookedWorker, splitter: ShareSplitter) -> JobSpec:
+def describe_job(
+    training: TrainingSettings,
+    config: ElasticConfig,
+    targets: StoppingTargets | None,
+    ctx: Context,
+    worker: HookedWorker,
+    splitter: ShareSplitter,
+) -> JobSpec:
     """Return the job that this node creates, or must find on the server."""
-    task = trainer.task
+    task = training.task
     num_samples = task.num_train_samples()
     steps_per_epoch = None
     if num_samples is not None and not task.local_data:
-        steps_per_epoch = num_samples // trainer.batch
+        steps_per_epoch = num_samples // training.batch
 
     recipe: Recipe = {"seed": str(ctx.seed)}
-    if trainer.elastic is not None:
-        recipe |= trainer.elastic.recipe
+    recipe |= config.recipe
     if task.local_data:
         recipe["local_data"] = "a stream" if num_samples is None else "a dataset"
-    if trainer.targets is not None:  # the nodes evaluate together
-        recipe["evaluate_every"] = str(trainer.targets.evaluate_every)
-        recipe["keep_best"] = "given" if trainer.targets.evaluate_last_step else "not given"
+    if targets is not None:  # the nodes evaluate together
+        recipe["evaluate_every"] = str(targets.evaluate_every)
+        recipe["keep_best"] = "given" if targets.evaluate_last_step else "not given"
     return JobSpec(
         name=task.name,
-        strategy=str(trainer.strategy),
+        strategy=str(training.strategy),
         chooser=None if ctx.adapter is None else ctx.adapter.chooser,
         recipe=recipe,
-        batch=trainer.batch,
+        batch=training.batch,
         microbatch=splitter.coupled_microbatch,
-        steps=trainer.steps,
+        steps=training.steps,
         steps_per_epoch=steps_per_epoch,
         repeats_steps=worker.step_hooks.sums_gradients,
     )
 
 
 class ElasticWorkSource(WorkSource):
-    """Hands out the steps of an elastic job, which this node may join late or leave early."""
+    """Hands out the steps of an elastic job, which this node may join late or leave early.
+
+    Args:
+        is_adaptive: Whether the exchange may be replaced during the run.
+        standby_steps: See `ElasticConfig`.
+    """
 
     waits_for_lost_workers = False
 
     def __init__(
-        self, trainer: Trainer, worker: HookedWorker, rounds: Rounds, loop: ElasticTaskLoop, splitter: ShareSplitter
+        self,
+        training: TrainingSettings,
+        worker: HookedWorker,
+        rounds: Rounds,
+        loop: ElasticTaskLoop,
+        splitter: ShareSplitter,
+        *,
+        is_adaptive: bool,
+        standby_steps: int,
     ) -> None:
-        super().__init__(trainer.steps, worker, loop.batches, rounds)
+        super().__init__(training.steps, worker, loop.batches, rounds)
         self._worker = worker
         self._loop = loop
         self._node = loop.node
         self._splitter = splitter
         # Under `auto` the period changes, and nodes may have started with different ones.
-        self._has_long_periods = trainer.create_adapter is not None or trainer.strategy.steps_per_period >= _LONG_PERIOD
+        self._has_long_periods = is_adaptive or training.strategy.steps_per_period >= _LONG_PERIOD
         self.job_history = loop.history
         worker.on_gradients = loop.reports.add
         loop.min_share = splitter.min_share
-        if trainer.elastic is not None and trainer.elastic.standby_steps:
-            self._node.request_standby(trainer.elastic.standby_steps)
+        if standby_steps:
+            self._node.request_standby(standby_steps)
 
     @property
     def _record(self) -> JobRecord:

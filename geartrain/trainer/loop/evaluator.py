@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
@@ -25,10 +24,8 @@ from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.plateau import PlateauSchedule
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.run_model import Replica, RunModel
+from geartrain.trainer.loop.settings import EvaluationSettings, TrainingSettings
 from geartrain.trainer.loop.step_budget import StepBudget
-
-if TYPE_CHECKING:
-    from geartrain.trainer.loop.trainer import Trainer
 
 
 class Evaluator:
@@ -40,7 +37,8 @@ class Evaluator:
 
     def __init__(
         self,
-        trainer: Trainer,
+        training: TrainingSettings,
+        settings: EvaluationSettings,
         ctx: Context,
         worker: Worker,
         run_model: RunModel,
@@ -48,7 +46,8 @@ class Evaluator:
         clock: LoopClock,
         plateau: PlateauSchedule | None,
     ) -> None:
-        self._trainer = trainer
+        self._training = training
+        self._settings = settings
         self._ctx = ctx
         self._worker = worker
         self._run_model = run_model
@@ -56,7 +55,7 @@ class Evaluator:
         self._monitor = reporter.monitor
         self._clock = clock
         self._plateau = plateau
-        self._targets = trainer.targets or StoppingTargets()
+        self._targets = settings.targets or StoppingTargets()
         self.warnings: list[str] = []
 
     @property
@@ -84,7 +83,7 @@ class Evaluator:
     def _evaluate_job(self, node: ElasticNode, step: int) -> None:
         """Evaluate together with the other nodes. A node that has dropped out gets the result when it catches up."""
         worker = self._worker
-        task = self._trainer.task
+        task = self._training.task
         worker.pause()
         worker.apply_pending_updates()
         assert isinstance(worker, HookedWorker), "only those can join"
@@ -133,11 +132,11 @@ class Evaluator:
 
     def _step_plateau_schedule(self, step: int, metrics: dict[str, float] | None) -> None:
         # An extra evaluation of the last step must not count, since the run may be continued from there.
-        if self._plateau and self._targets.evaluates_after(step + 1, self._trainer.strategy.steps_per_period):
+        if self._plateau and self._targets.evaluates_after(step + 1, self._training.strategy.steps_per_period):
             self._plateau.step(step + 1, metrics)
 
     def _save_target_weights(self, model: nn.Module) -> None:
-        folder = self._trainer.target_weights_folder
+        folder = self._settings.target_weights_folder
         if folder is None:
             return
         with force_op_timing(False), untimed():  # takes no virtual time, even if evaluation does
@@ -149,15 +148,15 @@ class Evaluator:
             write_unsharded_weights(state_dict, folder)
 
     def _crossing(self, metrics: dict[str, float]) -> float | None:
-        return self._targets.crossing(self._monitor.last_evaluation, metrics, self._trainer.task.lower_is_better)
+        return self._targets.crossing(self._monitor.last_evaluation, metrics, self._training.task.lower_is_better)
 
     def compare_final_replicas(self, steps: int) -> None:
         """Evaluate the replicas after `steps` steps, before the strategy merges them."""
-        trainer = self._trainer
+        training = self._training
         # A run stops one step after it has met a target. That step of a new round says nothing about the replicas.
         # All workers must decide alike, but only one knows yet if the evaluation after the last step has met it.
-        has_stopped_early = self._targets.can_stop_early and steps < trainer.steps
-        if trainer.evaluate and (not has_stopped_early or trainer.strategy.steps_per_period == 1):
+        has_stopped_early = self._targets.can_stop_early and steps < training.steps
+        if self._settings.evaluate_final and (not has_stopped_early or training.strategy.steps_per_period == 1):
             self._run_model.compare_final_replicas(steps)
 
     def evaluate_final(self, steps: int, end: float) -> dict[str, float]:
@@ -166,9 +165,9 @@ class Evaluator:
         Args:
             end: The training time after the last of the `steps` steps, in seconds.
         """
-        trainer = self._trainer
-        if not trainer.evaluate:
-            if trainer.targets:
+        task = self._training.task
+        if not self._settings.evaluate_final:
+            if self._settings.targets:
                 self._run_model.wait_for_evaluations()
                 self._reporter.is_leader()  # reads them
             return {}
@@ -178,9 +177,9 @@ class Evaluator:
         with untimed(), self._run_model.evaluation_model() as model:
             self._run_model.evaluate_clients(model)
             metrics = self._compute_metrics(model)
-            if trainer.evaluate_training_set and not metrics and trainer.task.num_train_samples():
+            if self._settings.evaluate_training_set and not metrics and task.num_train_samples():
                 try:
-                    metrics = with_loss(trainer.task, model, metrics)
+                    metrics = with_loss(task, model, metrics)
                 except Exception as error:  # nobody asked for this, and the loss may work in training mode only
                     self.warnings.append(
                         f"the merged model was not checked, since its loss raised {type(error).__name__} in eval mode; "
@@ -193,24 +192,27 @@ class Evaluator:
         return metrics
 
     def _compute_metrics(self, model: nn.Module) -> dict[str, float]:
-        task = self._trainer.task
+        task = self._training.task
         if isinstance(self._worker, EvaluatesAcrossWorkers) and self._worker.distributed_metrics is not None:
             metrics = self._worker.distributed_metrics
         else:
             metrics = evaluate_metrics(task, model)
         if self._targets.metric is not None and not metrics:
             raise TaskError(f"task {task.name!r} has no metric; give a loss as the target")
-        if self._targets.loss is not None or self._trainer.plateau_mode == "min":
+        if self._targets.loss is not None or self._settings.plateau_mode == "min":
             return with_loss(task, model, metrics)
         return metrics
 
 
-def can_evaluate_snapshots(trainer: Trainer, ctx: Context) -> bool:
-    """Return whether there are periodic evaluations, for which the workers need not stop."""
-    keeps_best = trainer.checkpoints is not None and trainer.checkpoints.retention.best_metric is not None
-    if keeps_best or trainer.plateau_mode is not None:
+def can_evaluate_snapshots(settings: EvaluationSettings, ctx: Context, *, keeps_best: bool) -> bool:
+    """Return whether periodic evaluation can run without pausing training.
+
+    Args:
+        keeps_best: Whether the checkpoint with the best evaluation is kept.
+    """
+    if keeps_best or settings.plateau_mode is not None:
         return False
-    return trainer.targets is not None and ctx.control_plane.shares_memory
+    return settings.targets is not None and ctx.control_plane.shares_memory
 
 
 @dataclass
@@ -230,7 +232,8 @@ class SnapshotEvaluator(Evaluator):
 
     def __init__(
         self,
-        trainer: Trainer,
+        training: TrainingSettings,
+        settings: EvaluationSettings,
         ctx: Context,
         worker: Worker,
         run_model: RunModel,
@@ -238,7 +241,7 @@ class SnapshotEvaluator(Evaluator):
         clock: LoopClock,
         budget: StepBudget,
     ) -> None:
-        super().__init__(trainer, ctx, worker, run_model, reporter, clock, None)
+        super().__init__(training, settings, ctx, worker, run_model, reporter, clock, None)
         self._budget = budget
         self._snapshots = ctx.control_plane.compute_once("snapshots", _Snapshots)
 

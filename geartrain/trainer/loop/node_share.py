@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
@@ -16,9 +15,7 @@ from geartrain.core.task.splitting import has_coupled_loss, min_microbatch_size
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.training_step import HookedWorker
 from geartrain.elastic.shares import Capacity, divide
-
-if TYPE_CHECKING:
-    from geartrain.trainer.loop.trainer import Trainer
+from geartrain.trainer.loop.settings import TrainingSettings
 
 
 @dataclass(frozen=True)
@@ -34,6 +31,7 @@ class ShareSplitter:
 
     Args:
         speeds: The relative speeds of the node's data shards, or None if they are equal.
+        micro_batch: See `ElasticConfig`.
 
     Attributes:
         shard: The index of this worker's data shard.
@@ -44,19 +42,25 @@ class ShareSplitter:
         ConfigurationError: If `micro_batch` does not suit the model or the strategy.
     """
 
-    def __init__(self, trainer: Trainer, ctx: Context, worker: HookedWorker, speeds: Sequence[float] | None) -> None:
-        assert trainer.elastic is not None, "only an elastic job assigns shares"
-        self._trainer = trainer
-        self.shard, self._num_shards = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
+    def __init__(
+        self,
+        training: TrainingSettings,
+        ctx: Context,
+        worker: HookedWorker,
+        speeds: Sequence[float] | None,
+        micro_batch: int | None,
+    ) -> None:
+        self._training = training
+        self.shard, self._num_shards = training.strategy.data_shard(ctx.rank, ctx.num_workers)
         self._speeds = speeds
         self._holds_replica = isinstance(worker, TaskWorker)
         self._fixed_count = worker.fixed_num_microbatches
-        self._given_size = trainer.elastic.micro_batch
+        self._given_size = micro_batch
 
         # By default, a node needs no more memory than it would if it trained alone.
-        num_passes = self._num_shards * (trainer.strategy.num_microbatches or 1)
-        self._max_size = self._given_size or math.ceil(trainer.batch / num_passes)
-        self._min_size = min(min_microbatch_size(worker.model), self._max_size, max(1, trainer.batch // num_passes))
+        num_passes = self._num_shards * (training.strategy.num_microbatches or 1)
+        self._max_size = self._given_size or math.ceil(training.batch / num_passes)
+        self._min_size = min(min_microbatch_size(worker.model), self._max_size, max(1, training.batch // num_passes))
         self._min_worker_share = self._min_size * (self._fixed_count or 1)
         self.min_share = self._num_shards * self._min_worker_share
         if self._fixed_count is not None and self._given_size is not None:
@@ -65,18 +69,18 @@ class ShareSplitter:
                 Option("micro_batch"),
             )
 
-        is_coupled = trainer.task.coupled_loss
+        is_coupled = training.task.coupled_loss
         if self._holds_replica:
-            is_coupled = has_coupled_loss(trainer.task, worker.model)
-        self.coupled_microbatch = min(self._max_size, trainer.batch) if is_coupled else None
+            is_coupled = has_coupled_loss(training.task, worker.model)
+        self.coupled_microbatch = min(self._max_size, training.batch) if is_coupled else None
 
     def check_unit(self, unit: int) -> None:
         """Raise `ConfigurationError` unless this node can run the job's whole micro-batches of `unit` samples."""
         reason = f"the loss couples the samples of a micro-batch, which has {unit} in this job"
-        num_units = math.ceil(self._trainer.batch / unit)
+        num_units = math.ceil(self._training.batch / unit)
         if not self._holds_replica:
             raise ConfigurationError(
-                f"{reason}, but {self._trainer.strategy} would split them\n"
+                f"{reason}, but {self._training.strategy} would split them\n"
                 "  use ddp or local_sgd, or allow that with Task(coupled_loss=False)"
             )
         if self._given_size is not None and self._given_size < unit:
@@ -104,7 +108,7 @@ class ShareSplitter:
         shares = divide(node_share, capacities, unit=unit or 1, allow_standby=False)
 
         index = self.shard
-        if self._trainer.task.local_data and self._speeds is None:
+        if self._training.task.local_data and self._speeds is None:
             # Each worker reads its own shard of the dataset, so they take turns with the larger shares.
             index = (index + assignment.step) % self._num_shards
         own = share_ranges(shares)[index]

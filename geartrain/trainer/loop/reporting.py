@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.common.compute_accounting import untimed
 from geartrain.core.context import Context
 from geartrain.core.control_plane import (
@@ -39,10 +40,8 @@ from geartrain.trainer.loop.early_stopping import (
     ModelEvaluated,
     StoppingTargets,
 )
+from geartrain.trainer.loop.settings import LoggingSettings, TrainingSettings
 from geartrain.trainer.loop.step_metrics import StepMeter, WorkerMetrics, combine_metrics
-
-if TYPE_CHECKING:
-    from geartrain.trainer.loop.trainer import Trainer
 
 _MEASUREMENT_LOG_NAME = "measurements"
 
@@ -71,17 +70,32 @@ class _LoopAbandoned(CoordinationMessage):
 class StepReporter:
     """One worker's part in logging, early stopping and resizing. Steps are counted from 0.
 
+    Args:
+        targets: Early stopping and periodic evaluation, or None if there is neither.
+        checkpoints: If they are saved by time or on preemption, the workers must agree on the step.
+
     Attributes:
         monitor: The state of the targets and the evaluations.
         agreement: Decides when requests take effect. `start` opens it, and the caller must close it.
         to_job_metrics: See `WorkSource.job_metrics`.
     """
 
-    def __init__(self, config: Trainer, ctx: Context, worker: Worker) -> None:
-        self._config = config
+    def __init__(
+        self,
+        training: TrainingSettings,
+        logging: LoggingSettings,
+        ctx: Context,
+        worker: Worker,
+        *,
+        targets: StoppingTargets | None,
+        checkpoints: CheckpointConfig | None,
+    ) -> None:
+        self._steps = training.steps
+        self._peak_samples_per_second = logging.peak_samples_per_second
+        self._checkpoints = checkpoints
         self._ctx = ctx
         self._worker = worker
-        self._targets = config.targets or StoppingTargets()
+        self._targets = targets or StoppingTargets()
         self.monitor = EarlyStoppingMonitor()
         self.agreement = StepAgreement()
         self.to_job_metrics: Callable[[StepMetrics], StepMetrics] = lambda metrics: metrics
@@ -89,14 +103,14 @@ class StepReporter:
         self._leader = 0
         self._first_step = 0
         self._completed_steps = 0
-        self._callbacks = CallbackList(config.callbacks)
-        self._log_every = config.log_every if config.callbacks else 0
+        self._callbacks = CallbackList(logging.callbacks)
+        self._log_every = logging.log_every if logging.callbacks else 0
         self._meter = StepMeter(ctx, worker)
         self._measured: dict[int, dict[int, WorkerMetrics]] = {}  # by step and rank, until the callbacks have seen it
         self._measurement: _StepMeasured | None = None
         self._answered_step = -1
 
-        strategy = config.strategy
+        strategy = training.strategy
         self._steps_per_period = strategy.steps_per_period
         if ctx.adapter is not None and ctx.elastic is not None:  # nodes may have started with different periods
             self._steps_per_period = 1
@@ -104,14 +118,14 @@ class StepReporter:
         self._samples_per_step = None
         if self._log_every and has_fixed_batch:
             with untimed():
-                self._samples_per_step = strategy.samples_per_step(config.task, config.batch)
+                self._samples_per_step = strategy.samples_per_step(training.task, training.batch)
         is_steered = self._log_every > 0 and self._callbacks.steers
         self._waits_for_answer = is_steered and has_fixed_batch and strategy.effect not in ("asynchronous", "gossip")
         self._reads_every_step = self._targets.can_stop_early or ctx.control_plane.elastic
         if is_steered and not self._waits_for_answer:
             self._reads_every_step = True
         self._log = None
-        if self._reads_every_step or self._waits_for_answer or config.targets:
+        if self._reads_every_step or self._waits_for_answer or targets:
             self._log = ctx.control_plane.open_coordination_log(PROGRESS_LOG_NAME)
         # Unless another worker may take over, only worker 0 reads the measurements. Then it can also discard them.
         self._measurement_log = self._log
@@ -127,7 +141,7 @@ class StepReporter:
 
     def evaluates(self, step: int) -> bool:
         """Return whether the model is evaluated after `step`."""
-        if step + 1 == self._config.steps and self._targets.evaluate_last_step:
+        if step + 1 == self._steps and self._targets.evaluate_last_step:
             return True
         return self._targets.evaluates_after(step + 1, self._steps_per_period)
 
@@ -135,7 +149,7 @@ class StepReporter:
         """Return whether the callbacks receive the metrics of `step`."""
         if not self._log_every:
             return False
-        return step + 1 in (1, self._config.steps) or (step + 1) % self._log_every == 0 or self.evaluates(step)
+        return step + 1 in (1, self._steps) or (step + 1) % self._log_every == 0 or self.evaluates(step)
 
     # --- events, in the order in which the loop reports them ----------------------------------------------------------
 
@@ -150,9 +164,10 @@ class StepReporter:
                 self._callbacks.on_start(first_step)
 
     def _open_agreement(self) -> StepAgreement:
-        checkpoints = self._config.checkpoints
+        checkpoints = self._checkpoints
         interval = checkpoints.every_seconds if checkpoints else 0.0
-        if not (self._reads_every_step or self._waits_for_answer or interval or self._config.saves_on_preemption):
+        saves_on_preemption = checkpoints is not None and checkpoints.on_preemption
+        if not (self._reads_every_step or self._waits_for_answer or interval or saves_on_preemption):
             return StepAgreement()
         if self._ctx.control_plane.has_virtual_clock:
             return VirtualTimeAgreement(self._ctx, self._first_step)
@@ -324,7 +339,7 @@ class StepReporter:
             [by_rank[rank] for rank in sorted(by_rank)],
             evaluation=self.monitor.evaluations.get(step),
             samples_per_step=self._samples_per_step,
-            peak_samples_per_second=self._config.peak_samples_per_second if has_known_peak else None,
+            peak_samples_per_second=self._peak_samples_per_second if has_known_peak else None,
         )
 
     def _post(self, entry: CoordinationMessage) -> None:

@@ -18,7 +18,7 @@ import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from geartrain.checkpoint.manager import CheckpointManager
 from geartrain.common.compute_accounting import untimed
@@ -33,10 +33,8 @@ from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.loop.rounds import Rounds
+from geartrain.trainer.loop.settings import TrainingSettings
 from geartrain.trainer.loop.work import Work, WorkSource
-
-if TYPE_CHECKING:
-    from geartrain.trainer.loop.trainer import Trainer
 
 
 class SharedSampleOrder:
@@ -100,7 +98,7 @@ class StepBudget(WorkSource):
 
     def __init__(
         self,
-        trainer: Trainer,
+        training: TrainingSettings,
         ctx: Context,
         worker: Worker,
         batches: Batches,
@@ -109,20 +107,20 @@ class StepBudget(WorkSource):
         *,
         has_equal_shares: bool,
     ) -> None:
-        super().__init__(trainer.steps, worker, batches, rounds)
+        super().__init__(training.steps, worker, batches, rounds)
         self._ctx = ctx
         self._worker = worker
         self._optimizers = optimizers
         for optimizer in optimizers:
             optimizer.follows_job_steps = True
-        groups = trainer.strategy.asynchronous_groups(ctx.nodes[: ctx.num_workers])
+        groups = training.strategy.asynchronous_groups(ctx.nodes[: ctx.num_workers])
         self._group = next(group for group in groups if ctx.rank in group)
         self._group_sizes = [len(group) for group in groups]
         self._exchanging_hooks = None
         if isinstance(worker, HookedWorker) and isinstance(worker.step_hooks, ExchangesPerJobStep):
             self._exchanging_hooks = worker.step_hooks
-        self._may_share_data = has_equal_shares and not trainer.task.local_data
-        self._order = SharedSampleOrder(ctx, trainer.batch)
+        self._may_share_data = has_equal_shares and not training.task.local_data
+        self._order = SharedSampleOrder(ctx, training.batch)
         self._shared_loader: ShardedBatches | None = None
         self.num_batches = 0
         self._start_at(0)

@@ -6,7 +6,7 @@ import math
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 from torch.distributed import ProcessGroup
@@ -32,10 +32,8 @@ from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.loop.loop_clock import LoopClock, paused_time_values
 from geartrain.trainer.loop.moving_average import MovingAverage
 from geartrain.trainer.loop.parameter_guard import ParameterGuard
+from geartrain.trainer.loop.settings import TrainingSettings
 from geartrain.trainer.loop.work import Work
-
-if TYPE_CHECKING:
-    from geartrain.trainer.loop.trainer import Trainer
 
 
 class StepRunner:
@@ -47,14 +45,14 @@ class StepRunner:
 
     def __init__(
         self,
-        trainer: Trainer,
+        training: TrainingSettings,
         ctx: Context,
         worker: Worker,
         guard: ParameterGuard,
         average: MovingAverage,
         reason_to_skip_step: str | None,
     ) -> None:
-        self._trainer = trainer
+        self._training = training
         self._ctx = ctx
         self._worker = worker
         self._guard = guard
@@ -63,19 +61,19 @@ class StepRunner:
         if isinstance(worker, HasOptimizerStep):
             self._optimizer = worker.optimizer_step.optimizer
         self._steps_at_zero_lr = 0  # in a row
-        self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
+        self._rng_stream, _ = training.strategy.data_shard(ctx.rank, ctx.num_workers)
         self._data_group = None  # the workers that run the same forward passes on the other shards of the batch
-        may_communicate = trainer.task.sync_batch_norm or not ctx.uses_meta_tensors
-        has_fixed_passes = trainer.strategy.can_skip_steps or not trainer.strategy.requirements.dynamic_batch_size
+        may_communicate = training.task.sync_batch_norm or not ctx.uses_meta_tensors
+        has_fixed_passes = training.strategy.can_skip_steps or not training.strategy.requirements.dynamic_batch_size
         if may_communicate and has_fixed_passes:
-            list_groups = partial(list_data_parallel_groups, trainer.strategy, ctx.num_workers)
-            rank_groups = ctx.control_plane.compute_once(("data groups", str(trainer.strategy)), list_groups)
+            list_groups = partial(list_data_parallel_groups, training.strategy, ctx.num_workers)
+            rank_groups = ctx.control_plane.compute_once(("data groups", str(training.strategy)), list_groups)
             self._data_group = join_own_group(ctx, rank_groups)
         self._loss_group: ProcessGroup | RankView | None = self._data_group
         if self._data_group is not None and reason_to_skip_step is not None:
             self._loss_group = without_collectives(self._data_group, reason_to_skip_step)
         self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
-        if trainer.task.sync_batch_norm:
+        if training.task.sync_batch_norm:
             self._batch_norm_mode = SyncBatchNormMode(self._data_group)
 
     def begin(self, step: int) -> None:
@@ -125,13 +123,13 @@ class StepRunner:
 
     def warnings(self) -> list[str]:
         """Return warnings about the moving average, the loss scale, the exchange and the learning rate."""
-        warnings = list(self._average.warnings(self._trainer.steps))
+        warnings = list(self._average.warnings(self._training.steps))
         if isinstance(self._worker, HookedWorker) and self._worker.optimizer_step.scaler:
             warnings += self._worker.optimizer_step.scaler.notes()
         if isinstance(self._worker, HookedWorker):
             warnings += self._worker.step_hooks.warnings()
         # Many schedules begin or end with one such step. A task that knows its schedule has warned before training.
-        if self._steps_at_zero_lr > 1 and not self._trainer.task.warnings_for_steps(self._trainer.steps):
+        if self._steps_at_zero_lr > 1 and not self._training.task.warnings_for_steps(self._training.steps):
             warnings.append(f"the last {self._steps_at_zero_lr} steps had a learning rate of 0; lengthen the schedule")
         return warnings
 

@@ -8,7 +8,8 @@
     evaluate    `Evaluator.evaluate_if_due`
     save        `Checkpointer.save_if_due`
 
-`LoopClock` keeps the training time, real or simulated.
+`LoopClock` keeps the training time, real or simulated. These parts get only the settings that they use; see
+`settings.py`.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ from geartrain.trainer.loop.plateau import PlateauSchedule
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.rounds import ClientPlan, Rounds, plan_clients
 from geartrain.trainer.loop.run_model import RunModel, check_eval_mode
+from geartrain.trainer.loop.settings import EvaluationSettings, LoggingSettings, TrainingSettings
 from geartrain.trainer.loop.step_budget import StepBudget
 from geartrain.trainer.loop.step_reports import StepReports
 from geartrain.trainer.loop.step_runner import StepRunner
@@ -242,6 +244,11 @@ class Trainer:
         if self.checkpoints and self.checkpoints.resume:
             run = self.resume_compatibility_fields(seed)
             self.checkpoints.check_resumable(run, self.strategy, num_workers, len(self.services(num_workers)))
+
+    @property
+    def training_settings(self) -> TrainingSettings:
+        """The fields that say what is trained."""
+        return TrainingSettings(strategy=self.strategy, task=self.task, steps=self.steps, batch=self.batch)
 
     @property
     def on_lost_worker(self) -> OnLostWorker:
@@ -443,6 +450,7 @@ class _WorkerLoop:
             raise ConfigurationError("a timing-only run (meta=True) has no loss and no metric; leave out the targets")
         self._targets = trainer.targets or StoppingTargets()
         self._trainer = trainer
+        self._training = trainer.training_settings
         self._worker = worker
         self._adapter = ctx.adapter
         self._clock = LoopClock(ctx, times_evaluation=self._targets.count_evaluation)
@@ -460,7 +468,7 @@ class _WorkerLoop:
         if ctx.elastic is None and shares_steps(trainer.strategy, ctx.nodes[: ctx.num_workers]):
             has_equal_shares = batch_sizes is None or max(batch_sizes) - min(batch_sizes) <= 1
             self._budget = StepBudget(
-                trainer, ctx, worker, self._batches, rounds, optimizers, has_equal_shares=has_equal_shares
+                self._training, ctx, worker, self._batches, rounds, optimizers, has_equal_shares=has_equal_shares
             )
         # A worker must not claim another batch while its GPU is busy with the last one.
         worker.defers_reads = ctx.has_own_gpu and worker.can_defer_reads and self._budget is None
@@ -475,11 +483,11 @@ class _WorkerLoop:
             self._batches,
             averages=trainer.averages_replicas,
         )
-        self._runner = StepRunner(trainer, ctx, worker, self._guard, self._average, rounds.reason_to_skip_step)
+        self._runner = StepRunner(self._training, ctx, worker, self._guard, self._average, rounds.reason_to_skip_step)
         if trainer.hint_after is not None and isinstance(worker, HookedWorker):
             hint_if_slow(trainer.strategy, worker.step_hooks, ctx, worker.model, trainer.hint_after, trainer.task)
 
-        self._reporter = StepReporter(trainer, ctx, worker)
+        self._reporter = self._create_reporter(ctx)
         self._history = LossHistory(ctx, trainer.strategy, worker, self._reporter, checkpoint_manager)
         self._evaluator = self._create_evaluator(ctx, plateau)
         self._work_source = self._budget or self._create_work_source(ctx, rounds)
@@ -495,36 +503,67 @@ class _WorkerLoop:
             clock=self._clock,
             adapter=ctx.adapter,
         )
-        self._checkpointer = Checkpointer(trainer, ctx, checkpoint_manager, state)
+        self._checkpointer = Checkpointer(self._training, ctx, checkpoint_manager, state)
+
+    def _create_reporter(self, ctx: Context) -> StepReporter:
+        trainer = self._trainer
+        settings = LoggingSettings(
+            callbacks=trainer.callbacks,
+            log_every=trainer.log_every,
+            peak_samples_per_second=trainer.peak_samples_per_second,
+        )
+        return StepReporter(
+            self._training, settings, ctx, self._worker, targets=trainer.targets, checkpoints=trainer.checkpoints
+        )
 
     def _create_evaluator(self, ctx: Context, plateau: PlateauSchedule | None) -> Evaluator:
         trainer = self._trainer
         worker = self._worker
-        if self._budget is not None and can_evaluate_snapshots(trainer, ctx):
-            return SnapshotEvaluator(trainer, ctx, worker, self._run_model, self._reporter, self._clock, self._budget)
-        return Evaluator(trainer, ctx, worker, self._run_model, self._reporter, self._clock, plateau)
+        settings = EvaluationSettings(
+            targets=trainer.targets,
+            evaluate_final=trainer.evaluate,
+            evaluate_training_set=trainer.evaluate_training_set,
+            plateau_mode=trainer.plateau_mode,
+            target_weights_folder=trainer.target_weights_folder,
+        )
+        keeps_best = trainer.checkpoints is not None and trainer.checkpoints.retention.best_metric is not None
+        if self._budget is not None and can_evaluate_snapshots(settings, ctx, keeps_best=keeps_best):
+            return SnapshotEvaluator(
+                self._training, settings, ctx, worker, self._run_model, self._reporter, self._clock, self._budget
+            )
+        return Evaluator(self._training, settings, ctx, worker, self._run_model, self._reporter, self._clock, plateau)
 
     def _create_work_source(self, ctx: Context, rounds: Rounds) -> WorkSource:
         trainer = self._trainer
         worker = self._worker
         if ctx.elastic is None:
-            allow_fewer_microbatches(ctx, trainer.strategy, trainer.task, worker, trainer.batch, self._batch_sizes)
+            allow_fewer_microbatches(self._training, ctx, worker, self._batch_sizes)
             return WorkSource(trainer.steps, worker, self._batches, rounds)
         if not (ctx.elastic.has_membership and isinstance(worker, HookedWorker)):
             raise unsupported_strategy_error(trainer.strategy)
         assert isinstance(self._batches, JobBatches), "see `make_worker_batches`"
-        splitter = ShareSplitter(trainer, ctx, worker, self._batch_sizes)
+        config = trainer.elastic
+        assert config is not None, "this node has joined with it"
+        splitter = ShareSplitter(self._training, ctx, worker, self._batch_sizes, config.micro_batch)
         loop = ElasticTaskLoop(
             ctx.elastic,
             worker,
             self._guard,
             self._average,
-            describe_job(trainer, ctx, worker, splitter),
+            describe_job(self._training, config, trainer.targets, ctx, worker, splitter),
             batches=self._batches,
             reports=StepReports(ctx, trainer.strategy, trainer.batch, trainer.steps),
             reporter=self._reporter,
         )
-        return ElasticWorkSource(trainer, worker, rounds, loop, splitter)
+        return ElasticWorkSource(
+            self._training,
+            worker,
+            rounds,
+            loop,
+            splitter,
+            is_adaptive=self._adapter is not None,
+            standby_steps=config.standby_steps,
+        )
 
     def run(self) -> WorkerResult:
         try:
@@ -648,7 +687,8 @@ class _WorkerLoop:
         if self._targets.can_stop_early:  # reading the clock waits for the GPU
             end = self._clock.now("finish")
         self._guard.finish()
-        self._checkpointer.save_final_weights()
+        if self._trainer.weights_folder is not None:
+            self._checkpointer.save_final_weights(self._trainer.weights_folder, self._trainer.disks)
         metrics = self._evaluator.evaluate_final(steps, end)
         self._reporter.end(self._work_source.job_steps, metrics)
         return metrics

@@ -15,9 +15,7 @@ from geartrain.core.protocols import (
     EndsEarly,
 )
 from geartrain.core.splits import split_global_batch
-from geartrain.core.strategy import Strategy
 from geartrain.core.task.batch import Batches
-from geartrain.core.task.definition import Task
 from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.core.task.splitting import may_communicate
 from geartrain.core.task_worker import TaskWorker
@@ -25,6 +23,7 @@ from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.callbacks import StepMetrics
 from geartrain.trainer.loop.job_history import JobHistory
 from geartrain.trainer.loop.rounds import Rounds
+from geartrain.trainer.loop.settings import TrainingSettings
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,21 +144,22 @@ class WorkSource:
 
 
 def allow_fewer_microbatches(
-    ctx: Context, strategy: Strategy, task: Task, worker: Worker, batch: int, shares: Sequence[int] | None
+    training: TrainingSettings, ctx: Context, worker: Worker, shares: Sequence[int] | None
 ) -> None:
     """If the shares are unequal, let a worker with fewer samples than `num_microbatches` run them one by one.
 
     Args:
-        batch, shares: The global batch size, and each worker's part of it. None stands for an even split.
+        shares: Each worker's part of the global batch, or None for an even split.
     """
+    strategy = training.strategy
     count = strategy.num_microbatches or 1
     if count == 1 or not isinstance(worker, TaskWorker) or not strategy.can_skip_steps:
         return
     if shares is None:
-        shares = split_global_batch(batch, range(ctx.num_workers))
+        shares = split_global_batch(training.batch, range(ctx.num_workers))
         if count > max(shares):  # the step reports this mistake
             return
     if shares[ctx.rank] >= count:
         return
-    if ctx.uses_meta_tensors or not may_communicate(task, worker.model):
+    if ctx.uses_meta_tensors or not may_communicate(training.task, worker.model):
         worker.allows_fewer_microbatches = True

@@ -201,10 +201,6 @@ class RunOptions(TrainingOptions):
                 Option("engine", "real"),
             )
 
-    def simulates_on_gpu(self, run: BaseRun) -> bool:
-        """Return whether `run` is simulated, and computes its values on this machine's GPU."""
-        return run.engine == "simulated" and self.device not in (None, "cpu")
-
     def _check_join(self, run: BaseRun) -> None:
         if not isinstance(self.join, str | Path):
             raise argument_type_error("join", self.join, "an invite or its path")
@@ -225,7 +221,7 @@ class RunOptions(TrainingOptions):
 
     def check(self, run: BaseRun) -> None:
         """Raise `ConfigurationError` if an option does not apply to `run`."""
-        run.check_options(self)
+        run.check_options(device=self.device, saves_or_evaluates=bool(self.checkpoint_every or self.targets))
         self._check_folder()
         for tracker in self.trackers:
             tracker.check()

@@ -266,7 +266,7 @@ def describe_run(run: BaseRun, options: RunOptions, backend: Backend, command: R
         "checkpoint_every": options.checkpoint_every,
         "keep_model": options.keep_model,
     }
-    if options.simulates_on_gpu(run):
+    if run.simulates_on_gpu(options.device):
         config["device"] = options.device
     return RunSetup(
         command=command,

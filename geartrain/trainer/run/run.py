@@ -12,7 +12,6 @@ from geartrain.trainer.run.arguments import check_batch_split, format_task
 
 if TYPE_CHECKING:
     from geartrain.core.task.definition import Task
-    from geartrain.trainer.run.options import RunOptions
 
 EngineName = Literal["emulated", "real", "simulated"]
 
@@ -55,8 +54,17 @@ class BaseRun(ABC):
     def training_task(self) -> Task:
         """Return the task that the ranks run."""
 
-    def check_options(self, options: RunOptions) -> None:
-        """Raise `ConfigurationError` if an option does not apply to this kind of run."""
+    def simulates_on_gpu(self, device: str | None) -> bool:
+        """Return whether this run is simulated, and the option `device` makes it compute on this machine's GPU."""
+        return self.engine == "simulated" and device not in (None, "cpu")
+
+    def check_options(self, *, device: str | None, saves_or_evaluates: bool) -> None:
+        """Raise `ConfigurationError` if an option does not apply to this kind of run.
+
+        Args:
+            device: The option of that name.
+            saves_or_evaluates: Whether the options ask for checkpoints, periodic evaluations or a target.
+        """
         return
 
 
