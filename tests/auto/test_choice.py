@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from tests.tuning.auto import jobs
 from torch import nn
 
 import geartrain as gt
@@ -15,6 +14,7 @@ from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.models.workloads import get_workload
+from tests.auto import jobs
 from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, mlp, with_memory
 
 
