@@ -9,7 +9,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
-from tests.training.task import parts
 from torch import nn
 from torch.distributed.tensor import DTensor, Shard
 from torch.utils.data import TensorDataset
@@ -20,6 +19,7 @@ from geartrain.checkpoint.frozen import FrozenParameters, find_rebuilt_parameter
 from geartrain.checkpoint.serialization import RebuiltTensor
 from geartrain.common.errors import ConfigurationError
 from geartrain.core.model.checksum import tensor_checksum
+from tests.core.task import parts
 from tests.trainer.loops import run
 
 WIDTH = 256
