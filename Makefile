@@ -17,9 +17,12 @@ unexport PYTHONDONTWRITEBYTECODE
 # Lists the files that use a marker, which saves collecting all the others.
 marked = $$(grep -rlE --include="test_*.py" "mark\.($(1))\b" tests)
 
+ORDINARY := not (emu or gpu or newest_torch)
+CI_OPTIONS := -q --durations 60 --durations-min 3
+
 # Together, these two run the tests that the options $(1) select. pytest exits with 5 if it selects nothing.
 define run_ordinary_tests
-	$(BIN)/pytest -q $(1) -n $(JOBS) --dist $(2) -m "not (emu or gpu or newest_torch)" || [ $$? -eq 5 ]
+	$(BIN)/pytest -q $(1) -n $(JOBS) --dist $(2) -m "$(ORDINARY)" || [ $$? -eq 5 ]
 endef
 
 # Emulated networks are tested alone because those tests measure real time. Other frameworks have their own environment.
@@ -33,7 +36,8 @@ endef
 SOAK_FILE = build/soak/$(firstword $(shell git ls-files -z -co --exclude-standard | xargs -0 cksum 2>/dev/null | cksum))
 SOAK_OPTIONS = --part '$(PART)' --passed-file $(SOAK_FILE)
 
-.PHONY: help test test-quick test-part test-all test-extended test-newest soak lint format demo docs benchmarks papers leaderboard constraints clean
+.PHONY: help test test-quick test-part test-all test-emulated test-extended test-newest test-frameworks soak lint format \
+  demo docs benchmarks papers leaderboard constraints clean
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
@@ -114,31 +118,42 @@ test-part: .venv/.all
 	$(call run_ordinary_tests,--part '$(PART)',load)
 	$(call run_special_tests,--part '$(PART)')
 
-test-all: test test-newest test-extended
+test-all: test test-emulated test-extended test-newest test-frameworks
 
-# Only the last run can be shortened by a DEADLINE; see tests/deadline.py.
+test-emulated: .venv/.all
+	$(BIN)/pytest $(CI_OPTIONS) --tier extended -m "emu or gpu" $(call marked,emu|gpu)
+
+# The extra worker uses the cores while other tests wait; see tests/scheduling.py.
 test-extended: .venv/.all
-	$(call run_special_tests,--tier extended)
-	$(call run_ordinary_tests,--tier extended --files small,loadfile)
-	$(call run_ordinary_tests,--tier extended --files large $(if $(DEADLINE),--deadline $(DEADLINE)),loadfile)
+	$(BIN)/pytest $(CI_OPTIONS) --tier extended -n $$(($(JOBS) + 1)) --overlap-waiting -m "$(ORDINARY)"
 
-# What depends on PyTorch's internals, and so is repeated on its newest and oldest releases.
+# What calls or imitates PyTorch's private functions. CI repeats it on the newest release.
 TORCH_INTERNALS = tests/{common/torch_compat,fake_cuda} \
-  tests/simulator/{capture,models/tracing,simulated/test_{op_cost_cache,process_group}.py} \
+  tests/simulator/{capture,models/tracing,simulated/test_op_cost_cache.py} \
+  tests/checkpoint/test_{dcp,resharding}.py tests/attach/test_{attach,grad_scaler}.py \
+  tests/strategies/model_parallel/execution/test_{composition,pipeline_stages}.py
+# What builds on that. The soak repeats it on the newest and the oldest release.
+TORCH_DEPENDENTS = tests/{common/torch_compat,fake_cuda} \
+  tests/simulator/{capture,models/tracing,simulated/test_op_cost_cache.py} \
   tests/strategies/model_parallel/{execution,layer_sharding} \
   tests/core/{model/analysis,task} tests/{attach,checkpoint}
 # The specialized strategies are left out: they need extras, of which `graphs` does not work on PyTorch 2.16.
 ONE_RUN_PER_STRATEGY = tests/conformance/test_conformance.py::test_every_strategy_trains
 
 test-newest: .venv-newest/.all
-	$(NEWEST_PYTEST) -q --tier quick -n $(JOBS) --dist loadfile $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY)
+	$(NEWEST_PYTEST) $(CI_OPTIONS) --tier quick -n $(JOBS) --dist loadfile $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY)
+
+test-frameworks: .venv-newest/.all
+	$(NEWEST_PYTEST) $(CI_OPTIONS) --tier extended -n $(JOBS) -m newest_torch $(call marked,newest_torch)
 
 soak: .venv/.all
 	$(call run_ordinary_tests,--tier slow $(SOAK_OPTIONS),worksteal)
 	$(call run_special_tests,--tier slow $(SOAK_OPTIONS))
 	@$(MAKE) -s .venv-oldest/.all
-	.venv-oldest/bin/pytest -q --tier quick $(SOAK_OPTIONS) -n $(JOBS) --dist loadfile \
-	  $(TORCH_INTERNALS) $(ONE_RUN_PER_STRATEGY) || [ $$? -eq 5 ]
+	for environment in .venv-newest .venv-oldest; do \
+	  $$environment/bin/python -m pytest -q --tier quick $(SOAK_OPTIONS) -n $(JOBS) --dist loadfile \
+	    $(TORCH_DEPENDENTS) $(ONE_RUN_PER_STRATEGY) || [ $$? -eq 5 ]; \
+	done
 
 docs: .venv/.dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict

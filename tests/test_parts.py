@@ -15,6 +15,7 @@ import torch
 
 import geartrain
 from tests import library_program
+from tests.python_path import python_path
 
 PACKAGE = Path(geartrain.__file__).parent
 PARTS = ("papers", "planning")
@@ -91,7 +92,7 @@ def python_without(folders, root):
     shutil.copytree(PACKAGE, root / "geartrain", ignore=ignore)
 
     def run(*args):
-        environment = {**os.environ, "PYTHONPATH": str(root), "CUDA_VISIBLE_DEVICES": ""}
+        environment = {**os.environ, "PYTHONPATH": python_path(root), "CUDA_VISIBLE_DEVICES": ""}
         done = subprocess.run([sys.executable, *args], cwd=root, env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout

@@ -1,10 +1,8 @@
-"""The tiers together run each test once, a part gets all of its tests, and a soak resumes."""
+"""The tiers run each test once, a part gets all of its tests, a soak resumes, and waiting tests overlap."""
 
-import time
+from pathlib import Path
 
 import pytest
-
-from tests.deadline import MAX_CASES_OF_SMALL_FILE
 
 SUITE = """
 import pytest
@@ -104,22 +102,30 @@ def test_a_resumed_run_repeats_only_what_did_not_pass(pytester):
     assert {report.head_line for report in reports} == {"test_fails", "test_leaks", "test_skips"}
 
 
-def test_small_and_large_files_together_hold_every_test(pytester):
-    suite = "import pytest\n@pytest.mark.parametrize('case', range({}))\ndef test_cases(case): pass"
-    limit = MAX_CASES_OF_SMALL_FILE
-    pytester.makepyfile(test_small=suite.format(limit), test_large=suite.format(limit + 1))
-    assert len(passed(pytester, "-p", "tests.deadline", "--files", "small")) == limit
-    assert len(passed(pytester, "-p", "tests.deadline", "--files", "large")) == limit + 1
+@pytest.mark.extended
+@pytest.mark.multi
+def test_workers_start_with_the_largest_waiting_and_computing_files(pytester, monkeypatch):
+    suite = """
+        import os, pytest
 
-
-@pytest.mark.parametrize(("seconds_left", "cases"), [(3600, [1, 2, 3]), (-1, [1])])
-def test_after_the_deadline_each_test_runs_one_case(pytester, seconds_left, cases):
+        {mark}
+        @pytest.mark.parametrize("case", range({num_cases}))
+        def test_cases(case):
+            with open(os.environ["PYTEST_XDIST_WORKER"] + ".log", "a") as log:
+                print(__name__, file=log)
+        """
+    pytester.makeini("[pytest]\nmarkers = multi")
     pytester.makepyfile(
-        test_large="import pytest\n@pytest.mark.parametrize('case', [1, 2, 3])\ndef test_cases(case): pass",
-        test_small="def test_first(): pass\ndef test_second(): pass",
+        test_a=suite.format(mark="", num_cases=3),
+        test_b=suite.format(mark="@pytest.mark.multi", num_cases=3),
+        test_c=suite.format(mark="", num_cases=5),
+        test_d=suite.format(mark="@pytest.mark.multi", num_cases=4),
     )
-    names = passed(pytester, "-p", "tests.deadline", f"--deadline={time.time() + seconds_left}")
-    assert names == ["test_first", "test_second", *(f"test_cases[{case}]" for case in cases)]
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    result = pytester.runpytest_subprocess("-p", "xdist.plugin", "-p", "tests.scheduling", "-n2", "--overlap-waiting")
+    result.assert_outcomes(passed=15)
+    assert {log.read_text().split()[0] for log in pytester.path.glob("gw*.log")} == {"test_c", "test_d"}
 
 
 @pytest.mark.parametrize("prefix", ["", "def test_it(): "], ids=["module", "function"])

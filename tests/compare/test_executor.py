@@ -24,6 +24,7 @@ from geartrain.common.written_files import written_files
 from geartrain.compare import orders
 from tests.core.task.parts import make_task
 from tests.docs.pages import PAGES, ROOT, find_examples
+from tests.python_path import python_path
 
 OPTIONS = {"strategies": "ddp,local_sgd:period=2", "cluster": "ethernet-1g", "workers": 2, "batch": 8, "steps": 6}
 
@@ -209,7 +210,7 @@ def test_commands_of_the_docs_run_on_a_ray_cluster_of_two_nodes(tmp_path):
         stack.callback(shutil.rmtree, ray_folder, ignore_errors=True)
         environ = {
             **os.environ,
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": python_path(ROOT),
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": ray_folder,  # for the token of this cluster
             "PYTHONUNBUFFERED": "1",

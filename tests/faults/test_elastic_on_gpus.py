@@ -14,6 +14,7 @@ import pytest
 from benchmarks.common.results import ROOT
 from tests.faults.elastic_gpu_node import OVERFLOW_STEP, STEPS, JobCase
 from tests.job_server import start_server
+from tests.python_path import python_path
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(900)]
 
@@ -50,7 +51,7 @@ def run_nodes(folder, workers, cases):
         nodes = []
         for index in range(2):
             command = [sys.executable, "-m", "tests.faults.elastic_gpu_node", str(index), str(workers), jobs]
-            environ = {**os.environ, "PYTHONPATH": str(ROOT)}
+            environ = {**os.environ, "PYTHONPATH": python_path(ROOT)}
             nodes.append(subprocess.Popen(command, cwd=folder, env=environ, start_new_session=True))
             stack.callback(kill, nodes[-1])
         while None in (codes := [node.poll() for node in nodes]) and not any(codes):

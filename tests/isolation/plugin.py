@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.isolation.sitecustomize import refuse_machine
+from tests.python_path import python_path
 
 STANDARD_PROGRAMS = """
     awk basename bash cat chmod cp cut date dirname echo env false find grep head id ln ls mkdir mktemp mv printf
@@ -28,6 +29,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("tier") != "quick":
         # Keep model traces out of the user's cache. File names encode their inputs, so none can be stale.
         os.environ["XDG_CACHE_HOME"] = str(Path(tempfile.gettempdir()) / f"geartrain-tests-{os.getuid()}")
+        if not hasattr(config, "workerinput"):
+            inherited = os.environ.get("PYTHONPATH")
+            os.environ["PYTHONPATH"] = python_path(inherited) if inherited else python_path()
         return
     sys.addaudithook(refuse_machine)
     if hasattr(config, "workerinput"):  # a worker of xdist inherits the environment

@@ -14,6 +14,7 @@ from geartrain.common.parts import part_entry_points
 from geartrain.papers.readme import PAPERS_FOLDER, paper_folder, paper_names, read_readme
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.conformance.gathered import STRATEGY_SOURCE
+from tests.python_path import python_path
 
 ROOT = Path(__file__).parents[2]
 
@@ -88,7 +89,7 @@ def copy(tmp_path):
 
 def run_python(copy, *arguments):
     folder = copy.parents[1]
-    environment = os.environ | {"PYTHONPATH": str(folder)}
+    environment = os.environ | {"PYTHONPATH": python_path(folder)}
     done = subprocess.run([sys.executable, *arguments], cwd=folder, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

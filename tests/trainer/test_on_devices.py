@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.python_path import python_path
+
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 HERE = Path(__file__).parent
 DEVICES = pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
@@ -20,7 +22,7 @@ def torchrun_two_ranks(device, *command, servers=0):
     if device == "cuda" and torch.cuda.device_count() < 2:
         pytest.skip("NCCL wants a device for each rank, and there is one")
     hidden = {"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {}
-    environ = {**os.environ, "PYTHONPATH": str(HERE.parents[1]), **hidden}
+    environ = {**os.environ, "PYTHONPATH": python_path(HERE.parents[1]), **hidden}
     launcher = [*TORCHRUN, "--nproc-per-node", str(2 + servers)]
     done = subprocess.run([*launcher, *command], env=environ, capture_output=True, text=True, timeout=580)
     assert done.returncode == 0, done.stdout + done.stderr

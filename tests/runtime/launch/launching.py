@@ -7,6 +7,8 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
+from tests.python_path import python_path
+
 ROOT = Path(__file__).parents[3]
 # Below the ports that the kernel assigns, and below the default ports of launchers.
 PORTS = range(10_000, 15_000)
@@ -39,7 +41,7 @@ def srun(command, folder, *, tasks, port):
             "SLURM_NODEID": "0",
             "MASTER_PORT": str(port),
         }
-        environ = {**os.environ, "PYTHONPATH": str(ROOT), **launch_env}
+        environ = {**os.environ, "PYTHONPATH": python_path(ROOT), **launch_env}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         started.append(subprocess.Popen(command, cwd=folder, env=environ, **pipes))
     return started

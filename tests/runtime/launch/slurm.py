@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.python_path import python_path
 from tests.runtime.launch.launching import ROOT
 
 _PROGRAMS = ("slurmctld", "slurmd", "sbatch", "munged", "ip", "unshare", "nsenter")
@@ -48,7 +49,7 @@ def start_slurm(folder: Path) -> Iterator[SlurmCluster]:
             environ[name] = value
     environ["SLURM_CONF"] = str(folder / "slurm.conf")
     environ["PATH"] = f"{Path(sys.executable).parent}:{environ['PATH']}"
-    environ["PYTHONPATH"] = str(ROOT)
+    environ["PYTHONPATH"] = python_path(ROOT)
     script = Path(__file__).with_name("slurm_cluster.sh")
     command = ["unshare", *_NAMESPACES, "--mount-proc", "--fork", "--kill-child", "bash", script, folder]
     with subprocess.Popen(command, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as cluster:

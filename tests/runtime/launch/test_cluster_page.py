@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.object_store import serve_bucket
+from tests.python_path import python_path
 from tests.runtime.launch.launching import ROOT, free_port
 from tests.runtime.launch.slurm import start_slurm
 from tests.simulator.emulated import namespace_hosts
@@ -161,7 +162,7 @@ def run_on_ray(tmp_path, script):
     with tempfile.TemporaryDirectory() as ray_folder:
         environ = {
             **os.environ,
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": python_path(ROOT),
             "HOME": str(tmp_path),  # for ray_results
             "RAY_TMPDIR": ray_folder,
             "RAY_ADDRESS": "local",

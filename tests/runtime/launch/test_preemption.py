@@ -15,6 +15,7 @@ import geartrain as gt
 from geartrain.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from geartrain.common.errors import ConfigurationError, PreemptedError
 from geartrain.runtime.launch.signals import raise_on_signals, save_on_signals
+from tests.python_path import python_path
 from tests.runtime.launch.launching import ROOT, free_port
 
 TASK = f"{Path(__file__).with_name('signalled_task.py')}:task"
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.xdist_group("processes")
 @contextmanager
 def start_hosts(folder, fault, *args, hosts=1, command=lambda host: TRAIN, **variables):
     """Start `train` once for each host, in a process group of its own."""
-    environ = {**os.environ, "PYTHONPATH": str(ROOT), "FAULT": fault, **variables}
+    environ = {**os.environ, "PYTHONPATH": python_path(ROOT), "FAULT": fault, **variables}
     port = free_port()
     processes = []
     try:

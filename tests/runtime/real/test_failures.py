@@ -13,6 +13,7 @@ from geartrain.common.errors import NonFiniteLossError, RankFailed
 from geartrain.core.services import ServicePlacement
 from geartrain.runtime.launch.cleanup import ProcessIdentity
 from geartrain.runtime.real.engine import RealEngine
+from tests.python_path import python_path
 from tests.raising import raises_with
 from tests.runtime import programs
 
@@ -94,7 +95,7 @@ def test_signal_handlers_and_environment_are_restored():
 @pytest.mark.extended
 @pytest.mark.parametrize("target", [pytest.param("program", marks=pytest.mark.slow), "terminal"])
 def test_ctrl_c_returns_partial_record(target):
-    environ = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environ = {**os.environ, "PYTHONPATH": python_path(ROOT)}
     command = [sys.executable, "-m", "tests.runtime.real.interrupted_run"]
     with subprocess.Popen(
         command,

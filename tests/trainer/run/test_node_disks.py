@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 from geartrain.checkpoint.files import list_checkpoints
 from geartrain.checkpoint.final_model import read_final_weights
+from tests.python_path import python_path
 from tests.runtime.launch.launching import ROOT, free_port
 from tests.tasks.test_causal_lm import random_chats, save_chat_model, write_jsonl
 
@@ -23,7 +24,12 @@ PROGRAM = Path(__file__).with_name("own_disk_nodes.py")
 
 def launch(folder, scenario, *arguments, num_hosts=2, fails=False):
     """Run a scenario of `PROGRAM` on all hosts, and return what the first one has recorded."""
-    environ = {**os.environ, "PYTHONPATH": str(ROOT), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    environ = {
+        **os.environ,
+        "PYTHONPATH": python_path(ROOT),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(free_port()),
+    }
     environ |= {"WORLD_SIZE": str(num_hosts), "OMP_NUM_THREADS": "1"}
     with ExitStack() as stack:
         processes = []

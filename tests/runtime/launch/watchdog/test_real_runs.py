@@ -18,6 +18,7 @@ from geartrain.core.services import ServicePlacement
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.watchdog import deadline
 from geartrain.runtime.real.engine import RealEngine
+from tests.python_path import python_path
 from tests.raising import raises_with
 from tests.runtime import programs
 
@@ -111,7 +112,7 @@ def test_a_listening_server_outlasts_the_timeout_while_the_workers_make_progress
 @pytest.mark.extended
 def test_killing_parent_stops_ranks_and_their_children(tmp_path):
     command = [sys.executable, "-m", "tests.runtime.real.killed_run", str(tmp_path)]
-    environ = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)}
+    environ = {**os.environ, "PYTHONPATH": python_path(ROOT), "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, cwd=ROOT, env=environ, stdout=subprocess.PIPE, text=True) as program:
         try:
             processes = [int(word) for _ in range(2) for word in program.stdout.readline().split()]
