@@ -52,8 +52,11 @@ STRATEGIES = {
 }
 """The number of workers for each strategy."""
 
-ON_EVERY_MODEL = ("ddp", "fsdp", "tensor_parallel", "pipeline", "spp")
-"""One strategy for each way to take a model apart. CI runs the others on Llama, and `make soak` on all models."""
+WAYS_TO_SPLIT = ("ddp", "fsdp", "tensor_parallel", "pipeline", "spp")
+"""One strategy for each way to take a model apart. CI runs the others only on Llama."""
+
+ONE_PER_FAMILY = ("llama", "mixtral", "bert", "t5", "vit", "timm/convnext_tiny")
+"""CI splits these in every way. It tests the other models with tensor parallelism, which depends most on the layers."""
 
 
 @functools.cache
@@ -107,11 +110,19 @@ def write_table(table):
     PAGE.write_text("".join([PAGE.read_text().partition("| Model")[0], header, "|---" * len(rows[0]) + "|\n", *lines]))
 
 
+def runs_in_ci(name, strategy):
+    if name == "llama":
+        return True
+    if name in ONE_PER_FAMILY:
+        return strategy.startswith(WAYS_TO_SPLIT)
+    return strategy.startswith("tensor_parallel")
+
+
 def case(name, strategy):
     marks = []
     if name.startswith("timm/"):
         marks.append(pytest.mark.newest_torch)
-    if name != "llama" and not strategy.startswith(ON_EVERY_MODEL):
+    if not runs_in_ci(name, strategy):
         marks.append(pytest.mark.slow)
     return pytest.param(name, strategy, marks=marks)
 

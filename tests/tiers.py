@@ -5,7 +5,7 @@ A test without a mark is quick: `make test` runs it. CI adds those marked `exten
 
 A parametrized test that is too costly to run whole names the cases that matter most, with marks on its parameters or
 with `@pytest.mark.extended_unless(workers=[3], strategy=["ddp"])`. That leaves a case in `make test` only if each named
-parameter has one of the listed values.
+parameter has one of the listed values. `matrix_case` divides a matrix between CI and the soak.
 """
 
 import os
@@ -24,6 +24,11 @@ _NEEDS_LINUX = re.compile("emulation needs Linux|No module named 'pyroute2'")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
+
+
+def matrix_case(*values, in_ci: bool):
+    """Return a case of a matrix, which is `slow` unless CI runs it."""
+    return pytest.param(*values, marks=[] if in_ci else [pytest.mark.slow])
 
 
 def tier_of(item: pytest.Item) -> str:

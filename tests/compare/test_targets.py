@@ -16,7 +16,8 @@ from geartrain.core.task.dry_run import validate_task
 from geartrain.reports.loader import read_runs
 from geartrain.reports.ranking import rank_runs
 from geartrain.strategies import STRATEGY_REGISTRY
-from tests.conformance.cases import SPECIALIZED_TASKS
+from tests.conformance.cases import FAMILY_STRATEGIES, SPECIALIZED_TASKS
+from tests.tiers import matrix_case
 
 GENERATOR = torch.Generator().manual_seed(1)
 INPUTS = torch.randn(640, 8, generator=GENERATOR)
@@ -53,8 +54,14 @@ def load_model(result):
     return model
 
 
+IN_CI = (*FAMILY_STRATEGIES, "single", "auto", "tensor_parallel", "fedavg", "adpsgd", "pipe_sgd", "adascale", "gear")
+"""One strategy for each place where the model lives, and for each effect on training."""
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", [name for name in STRATEGY_REGISTRY if name not in SPECIALIZED_TASKS])
+@pytest.mark.parametrize(
+    "strategy", [matrix_case(name, in_ci=name in IN_CI) for name in STRATEGY_REGISTRY if name not in SPECIALIZED_TASKS]
+)
 def test_model_that_reached_the_target_meets_it_in_plain_pytorch(strategy, tmp_path):
     workers = 1 if strategy == "single" else 2
     (result,) = compare(strategy, workers=workers, steps=100, target_loss=0.7, keep_models=True, out=tmp_path).results

@@ -16,6 +16,7 @@ from geartrain.simulator.engine import Engine, RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
+from tests.tiers import matrix_case
 
 VARIANTS = {
     "single": ["single"],
@@ -262,7 +263,7 @@ SIMULATED = SimulatedEngine()
 
 
 FAMILY_STRATEGIES = ("ddp", "top_k", "diloco", "dpsgd", "parameter_server", "async_sgd", "fsdp", "pipeline")
-"""One strategy for each way of synchronizing. `make test` runs the costly checks on these, and CI on all."""
+"""One strategy for each way of synchronizing. `make test` runs the costly checks on these, and CI on all strategies."""
 
 
 def one_per_family(texts):
@@ -273,3 +274,29 @@ def one_per_family(texts):
         if name in FAMILY_STRATEGIES:
             by_name[name] = text
     return list(by_name.values())
+
+
+def covering_variants(texts: list[str]) -> set[str]:
+    """Return variants that together have every strategy in `texts` with each of its options and codecs.
+
+    CI runs the costly checks on these, and `make soak` on the others, which differ only in values or combinations.
+    """
+    chosen = set()
+    covered = set()
+    by_num_options = sorted(texts, key=lambda text: text.count("="))
+    for text in reversed(by_num_options):
+        name, _, options = text.partition(":")
+        features = {name}
+        for option in filter(None, options.split(",")):
+            key = option.partition("=")[0]
+            features.add((name, option if key == "codec" else key))
+        if not features <= covered:
+            chosen.add(text)
+            covered |= features
+    return chosen
+
+
+def variant_cases(texts: list[str]) -> list:
+    """Return a case for each variant. CI runs the `covering_variants`."""
+    in_ci = covering_variants(texts)
+    return [matrix_case(text, in_ci=text in in_ci) for text in texts]

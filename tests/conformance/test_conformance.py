@@ -28,11 +28,13 @@ from tests.conformance.cases import (
     SKIPPED_BY_EFFECT,
     VARIANTS,
     check_applies,
+    covering_variants,
     equivalence_cases,
     integer_task,
     one_per_family,
     real_engine,
     strategy_variants,
+    variant_cases,
     variant_worker_cases,
     variants_for_check,
 )
@@ -50,6 +52,7 @@ from tests.conformance.harness import (
 )
 from tests.conformance.tasks import CurveFitTask, DigitsWithLR, InfiniteLossTask, IntegerGradTask
 from tests.strategies.model_parallel.pipelines import PairedLinearTask
+from tests.tiers import matrix_case
 
 CHECKS = {
     "several_workers",
@@ -111,7 +114,7 @@ def test_single_rank_matches_plain_loop(text, task):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variants_for_check("same_history", 3))
+@pytest.mark.parametrize("text", variant_cases(variants_for_check("same_history", 3)))
 def test_same_seed_same_history(text):
     """Also holds when the simulator does not reuse op costs recorded in earlier steps."""
     main = StepRunner(parse(text), CurveFitTask(), steps=3, batch=8)
@@ -139,8 +142,15 @@ def test_declared_equivalences_hold(limit, workers):
         assert_passed(checks(task, workers, steps=6, tolerance=tolerance).check_declared_equivalence(limit))
 
 
+def worker_cases(check, *counts):
+    """CI runs every variant on three workers, and the covering ones on the other counts too."""
+    covering = covering_variants(variants_for_check(check))
+    cases = variant_worker_cases(check, *counts)
+    return [matrix_case(text, workers, in_ci=workers == 3 or text in covering) for text, workers in cases]
+
+
 @pytest.mark.extended_unless(workers=[3], text=one_per_family(variants_for_check("counted_bytes", 3)))
-@pytest.mark.parametrize(("text", "workers"), variant_worker_cases("counted_bytes", 1, 2, 3, 5))
+@pytest.mark.parametrize(("text", "workers"), worker_cases("counted_bytes", 1, 2, 3, 5))
 def test_traffic_matches_analytical_model(text, workers):
     assert_passed(checks(integer_task(parse(text)), workers).check_predicted_traffic(parse(text)))
 
@@ -171,13 +181,13 @@ def test_three_ranks_agree_with_one_process(text):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variants_for_check("several_workers", 16))
+@pytest.mark.parametrize("text", variant_cases(variants_for_check("several_workers", 16)))
 def test_more_ranks_than_elements_in_some_tensors(text):
     assert_passed(checks(integer_task(parse(text)), 16, steps=1, batch=16).check_matches_single_process(parse(text)))
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variants_for_check("one_process", 3))
+@pytest.mark.parametrize("text", variant_cases(variants_for_check("one_process", 3)))
 @pytest.mark.parametrize(
     ("dtype", "tolerance"),
     # Twenty steps of sums in another order; Adam divides by the root of small second moments, which enlarges it.
@@ -205,7 +215,7 @@ def test_resuming_from_state_dict_matches_uninterrupted(text):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("text", "workers"), variant_worker_cases("awkward_parameters", 1, 2, 3))
+@pytest.mark.parametrize(("text", "workers"), worker_cases("awkward_parameters", 1, 2, 3))
 def test_unused_frozen_and_tied_parameters(text, workers):
     assert_passed(checks(integer_task(parse(text), awkward=True), workers).check_matches_single_process(parse(text)))
 
@@ -219,7 +229,7 @@ def test_close_removes_hooks_and_gradients(text):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variants_for_check("meta"))
+@pytest.mark.parametrize("text", variant_cases(variants_for_check("meta")))
 def test_meta_tensors_take_the_same_time_and_bytes(text):
     workers = 3 if text in variants_for_check("meta", 3) else 1
     main = StepRunner(parse(text), integer_task(parse(text)), steps=2, batch=8)

@@ -31,6 +31,7 @@ from tests.conformance.cases import (
     real_engine,
     strategy_variants,
     supports_worker_count,
+    variant_cases,
     variants_for_check,
 )
 from tests.conformance.harness import CLUSTER, op_without_id, with_resolved_strategy
@@ -96,7 +97,7 @@ REPEATABLE_VARIANTS = [text for text in variants_for_check("resume") if check_ap
 
 
 @pytest.mark.extended_unless(text=one_per_family(REPEATABLE_VARIANTS))
-@pytest.mark.parametrize("text", REPEATABLE_VARIANTS)
+@pytest.mark.parametrize("text", variant_cases(REPEATABLE_VARIANTS))
 def test_resumed_run_matches_uninterrupted(text, tmp_path):
     """A method with a warm-up and a period must exchange before the checkpoint and after it, or lost state is moot."""
     workers = 3 if text in variants_for_check("resume", 3) else 1

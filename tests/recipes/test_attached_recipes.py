@@ -11,6 +11,7 @@ import torch.distributed as dist
 import geartrain as gt
 from geartrain.strategies import parse
 from tests.recipes.recipes import RECIPES, plain_diloco, relative_error, torch_ddp, weights_of
+from tests.tiers import matrix_case
 from tests.trainer.loops import ATTACHABLE, run
 
 pytestmark = [
@@ -63,6 +64,19 @@ REFERENCES = {
 }
 INEXACT = [text for text in ATTACHABLE if text not in REFERENCES]
 
+WITH_EVERY_RECIPE = ("ddp", "diloco:period=4")
+"""CI runs every recipe with one strategy that exchanges gradients, and one that exchanges weights."""
+WITH_EVERY_STRATEGY = ("gan", "nanogpt")
+"""CI runs every strategy with the recipes that depart most from one backward pass and one step."""
+
+
+def cells(texts):
+    return [
+        matrix_case(name, text, in_ci=name in WITH_EVERY_STRATEGY or text in WITH_EVERY_RECIPE)
+        for name in RECIPES
+        for text in texts
+    ]
+
 
 @functools.cache
 def train_reference(name, wrap):
@@ -91,8 +105,7 @@ def train_attached(name, text):
     return results
 
 
-@pytest.mark.parametrize("text", REFERENCES)
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize(("name", "text"), cells(REFERENCES))
 def test_a_recipe_trains_as_in_plain_pytorch(name, text):
     initial = weights_of(RECIPES[name]().model())
     for models, expected in zip(train_attached(name, text), train_reference(name, REFERENCES[text]), strict=True):
@@ -100,8 +113,7 @@ def test_a_recipe_trains_as_in_plain_pytorch(name, text):
             assert relative_error(models[kind], expected[kind], initial) < 1e-3, kind
 
 
-@pytest.mark.parametrize("text", INEXACT)
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize(("name", "text"), cells(INEXACT))
 def test_an_inexact_strategy_gives_one_model_that_moved_in_the_direction_of_ddp(name, text):
     initial = weights_of(RECIPES[name]().model())
     first, second = (models["model"] for models in train_attached(name, text))

@@ -17,6 +17,8 @@ DILOCO = f"diloco:period={recipes.DILOCO_PERIOD}"
 PIPELINES = ("pipeline:num_microbatches=2", "gear:speeds=1-1")
 STRATEGIES = ("ddp", "fsdp", DILOCO, "parameter_server", "dear", *PIPELINES)
 REAL_RECIPES = ("simclr", "plateau", "diffusion")
+WITH_EVERY_STRATEGY = ("resnet", "nanogpt", "plateau")
+"""Recipes with buffers, a loss scale and a schedule that evaluates. CI runs the others only with `ddp`."""
 
 
 def recipe_of(name, clips):
@@ -88,7 +90,8 @@ def reference_way(name, strategy):
 def cells():
     for name in sorted(recipes.RECIPES.keys() - {"gan"}):
         for strategy in STRATEGIES:
-            yield pytest.param(name, strategy, "simulated", marks=pytest.mark.extended)
+            in_ci = strategy == "ddp" or name in WITH_EVERY_STRATEGY
+            yield pytest.param(name, strategy, "simulated", marks=pytest.mark.extended if in_ci else pytest.mark.slow)
             if name in REAL_RECIPES:
                 yield pytest.param(name, strategy, "real", marks=[pytest.mark.slow, pytest.mark.multi])
 

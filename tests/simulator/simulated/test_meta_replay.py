@@ -28,6 +28,7 @@ from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance import cases
+from tests.tiers import matrix_case
 
 STAR = load_cluster("ethernet-1g")
 NODES = """
@@ -102,10 +103,19 @@ def train(strategy, cluster, workers, *, recorded, workload=WORKLOAD, steps=3, b
     return run(main, strategy, cluster, workers)
 
 
+COVERING = {count: cases.covering_variants(cases.variants_for_check("shapes_alone", count)) for count in (1, 4, 5)}
+
+
+def runs_in_ci(strategy, workers):
+    """CI runs each option of each strategy on five workers, and one strategy per family in the other settings."""
+    if strategy not in COVERING[workers]:
+        return False
+    return workers == 5 or parse(strategy).name in ("single", *cases.FAMILY_STRATEGIES)
+
+
 # Strategies that split a model need its blocks, which a layers-only workload lacks.
-SLOW = ("switchml", "adpsgd", "ddp:codec=qsgd")  # many messages or long cycles: five workers, not four as well
 CELLS = [
-    pytest.param(*cell, name, marks=[pytest.mark.slow] if name == "uneven" and cell[0].startswith(SLOW) else [])
+    matrix_case(*cell, name, in_ci=runs_in_ci(*cell))
     for name, counts in (("two_level", (1, 5)), ("uneven", (4,)))
     for cell in cases.variant_worker_cases("shapes_alone", *counts)
     if not parse(cell[0]).requirements.sequential_model and not parse(cell[0]).requirements.modules
