@@ -64,8 +64,8 @@ REFERENCES = {
 }
 INEXACT = [text for text in ATTACHABLE if text not in REFERENCES]
 
-WITH_EVERY_RECIPE = ("ddp", "diloco:period=4")
-"""CI runs every recipe with one strategy that exchanges gradients, and one that exchanges weights."""
+WITH_EVERY_RECIPE = ("ddp", "diloco:period=4", "qsgd")
+"""CI runs every recipe with an exchange of exact gradients, of weights, and of compressed gradients."""
 WITH_EVERY_STRATEGY = ("gan", "nanogpt")
 """CI runs every strategy with the recipes that depart most from one backward pass and one step."""
 
