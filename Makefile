@@ -123,9 +123,9 @@ test-all: test test-emulated test-extended test-newest test-frameworks
 test-emulated: .venv/.all
 	$(BIN)/pytest $(CI_OPTIONS) --tier extended -m "emu or gpu" $(call marked,emu|gpu)
 
-# The extra worker uses the cores while other tests wait; see tests/scheduling.py.
+# The extra worker uses the cores while other tests wait; see tests/scheduling.py. Each test then takes longer.
 test-extended: .venv/.all
-	$(BIN)/pytest $(CI_OPTIONS) --tier extended -n $$(($(JOBS) + 1)) --overlap-waiting -m "$(ORDINARY)"
+	$(BIN)/pytest $(CI_OPTIONS) --tier extended -n $$(($(JOBS) + 1)) --overlap-waiting --timeout 240 -m "$(ORDINARY)"
 
 # What calls or imitates PyTorch's private functions. CI repeats it on the newest release.
 TORCH_INTERNALS = tests/{common/torch_compat,fake_cuda} \
