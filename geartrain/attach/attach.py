@@ -20,14 +20,14 @@ from geartrain.attach.step_driver import StepDriver
 from geartrain.attach.wrappers import check_model_not_distributed, check_optimizer_not_distributed
 from geartrain.common.errors import StrategyError
 from geartrain.core.context import Context
-from geartrain.core.elastic import unsupported_strategy_error
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.hooks import TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.core.optim.shardability import reject_lbfgs
-from geartrain.core.strategy import Requirements, Strategy
+from geartrain.core.strategy import Requirements, Strategy, unsupported_strategy_error
 from geartrain.core.sync.batch_weights import ValidatedBatchWeight
+from geartrain.core.sync.exchange_timer import GivesHint
 from geartrain.core.sync.gradient_sync import hint_if_slow
 from geartrain.core.sync.initial_sync import broadcast_initial_state, check_same_configuration
 
@@ -139,7 +139,8 @@ def attach(
         dispatcher = HookDispatcher(loop, strategy_ctx, last_backward, scaler)
         if replicas is None:
             step_hooks = prepared.attach(ctx, dispatcher.strategy_loop)
-            hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
+            if isinstance(strategy, GivesHint):
+                hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
         else:
             step_hooks = attach_to_shards(prepared, replicas, dispatcher.strategy_loop)
         cleanup.callback(step_hooks.close)

@@ -28,15 +28,9 @@ from geartrain.attach.work_split import BatchShare
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.core.context import Context
-from geartrain.core.elastic import (
-    Assignment,
-    ElasticLoop,
-    load_optimizer_options,
-    optimizer_options,
-    unsupported_strategy_error,
-)
+from geartrain.core.elastic import Assignment, ElasticLoop, load_optimizer_options, optimizer_options
 from geartrain.core.recipe.description import describe_loop, find_changes, undo_changes
-from geartrain.core.strategy import Strategy
+from geartrain.core.strategy import Strategy, unsupported_strategy_error
 
 logger = logging.getLogger(__name__)
 

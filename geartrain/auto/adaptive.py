@@ -49,7 +49,7 @@ from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradie
 from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.core.membership import Members
 from geartrain.core.results.forecast import Forecast
-from geartrain.core.strategy import Strategy
+from geartrain.core.strategy import Strategy, is_sharding_invariant
 from geartrain.core.strategy_parser import replace_options
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.drift import DRIFT_LIMIT, DriftMonitor, min_window_steps
@@ -80,7 +80,7 @@ def exchange_of(strategy: Strategy) -> Strategy | None:
 
 
 class AdaptiveHooks(SwitchingHooks):
-    """The hooks of one worker of an `auto` job. See `ExchangeAdapter`.
+    """The hooks of one worker of an `auto` job. See `AttachableAdapter`.
 
     Args:
         ctx: The context of all workers of this launch, even if the exchange runs between sharded replicas.
@@ -124,6 +124,10 @@ class AdaptiveHooks(SwitchingHooks):
         super()._use(hooks)
         if isinstance(hooks, LocalSGDHooks):
             hooks.warns_of_drift = False
+
+    @property
+    def is_sharding_invariant(self) -> bool:
+        return is_sharding_invariant(self.strategy)
 
     @property
     def strategy(self) -> Strategy:

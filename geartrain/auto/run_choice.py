@@ -32,8 +32,7 @@ from geartrain.auto.review import MODELS_PER_CHANGE, AdaptationLimits, standby_s
 from geartrain.auto.strategy import RESUMED, Auto
 from geartrain.checkpoint.files import CheckpointMetadata
 from geartrain.common.errors import InsufficientMemoryError
-from geartrain.core.adaptation import AdapterFactory
-from geartrain.core.context import Context
+from geartrain.core.context import AdapterFactory, Context
 from geartrain.core.membership import Members
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.sync.exchange_timer import GivesHint, StepSplit

@@ -45,6 +45,7 @@ from geartrain.common.errors import ConfigurationError, NonFiniteLossError
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_no_symlinks, lock_folder, make_folder, wrap_write_errors
 from geartrain.common.written_files import start_record
+from geartrain.core.adaptation import CurrentStrategy
 from geartrain.core.context import Context
 from geartrain.core.control_plane import CoordinationMessage
 from geartrain.core.model.local_shards import local_tensor
@@ -536,7 +537,7 @@ class CheckpointManager:
         if self._disks.are_separate:
             other_logs, state["all_batches"] = self._share_progress(steps, log_segment, state["batches"])
         posted = self._barrier.arrive_and_wait("captured", steps, problem, services=True)
-        strategy = self._strategy
+        strategy: CurrentStrategy = self._strategy
         run_identity = self._run_identity
         if ctx.adapter is not None:
             strategy = ctx.adapter.strategy

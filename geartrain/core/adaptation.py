@@ -7,10 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from geartrain.core.context import Context
-    from geartrain.core.hooks import StepHooks, TrainingLoop
     from geartrain.core.results.forecast import Forecast
-    from geartrain.core.strategy import Strategy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,16 +33,30 @@ class StrategyChange:
         return f"after step {self.step}, {self.reason}; continuing with {self.strategy}"
 
 
+class CurrentStrategy(Protocol):
+    """The members of `Strategy` that checkpoints and workers read after a change. `str` gives its text form."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def has_layout_independent_state(self) -> bool: ...
+
+
 class ExchangeAdapter(Protocol):
-    """Creates one worker's step hooks in place of the strategy, and replaces their exchange when that is needed."""
+    """Replaces the exchange of one worker's step hooks when that is needed. See also `AttachableAdapter`."""
 
     @property
     def chooser(self) -> str:
         """See `JobSpec.chooser`."""
 
     @property
-    def strategy(self) -> Strategy:
+    def strategy(self) -> CurrentStrategy:
         """The current strategy. The state of the hooks belongs to it, so a checkpoint names it."""
+
+    @property
+    def is_sharding_invariant(self) -> bool:
+        """Whether the result of the current strategy is independent of how the model is sharded."""
 
     @property
     def changes(self) -> Sequence[StrategyChange]:
@@ -55,17 +66,8 @@ class ExchangeAdapter(Protocol):
     def forecast(self) -> Forecast | None:
         """The latest figures for the current strategy, or None if it has been neither predicted nor timed."""
 
-    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        """See `Strategy.attach`. The hooks call `loop.on_hooks_changed` after each change."""
-
     def adapter_state_dict(self) -> dict[str, Any]:
         """Return what a checkpoint needs besides the state of the hooks."""
 
     def load_adapter_state_dict(self, state: dict[str, Any] | None, step: int) -> None:
         """Continue after `step` steps. `state` is None if the checkpoint is from a run without an adapter."""
-
-
-class AdapterFactory(Protocol):
-    """Creates a worker's adapter. It must be picklable."""
-
-    def __call__(self, ctx: Context) -> ExchangeAdapter: ...

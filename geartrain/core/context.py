@@ -20,6 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.seeding import derive_seed
+from geartrain.core.adaptation import ExchangeAdapter
 from geartrain.core.clock import Clock
 from geartrain.core.control_plane import ControlPlane
 from geartrain.core.datagrams import DatagramEndpoint
@@ -27,7 +28,7 @@ from geartrain.core.elastic import ElasticNode
 from geartrain.core.membership import AllWorkers, Members, Membership, MemberSource, SharedState
 
 if TYPE_CHECKING:
-    from geartrain.core.adaptation import ExchangeAdapter
+    from geartrain.core.hooks import StepHooks, TrainingLoop
     from geartrain.core.task.definition import Task
     from geartrain.core.worker import Service, Worker
 
@@ -91,6 +92,19 @@ class WorkerFactory(Protocol):
     def bind(self, ctx: Context, task: Task) -> Worker | Service: ...
 
 
+class AttachableAdapter(ExchangeAdapter, Protocol):
+    """An `ExchangeAdapter` that creates a worker's step hooks in place of the strategy."""
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        """See `Strategy.attach`. The hooks call `loop.on_hooks_changed` after each change."""
+
+
+class AdapterFactory(Protocol):
+    """Creates a worker's adapter. It must be picklable."""
+
+    def __call__(self, ctx: Context) -> AttachableAdapter: ...
+
+
 class Context(ABC):
     """A rank's access to its process groups, device, clock and random number generators.
 
@@ -135,7 +149,7 @@ class Context(ABC):
     holds_shard = False
     roster: MemberSource | None = None
     elastic: ElasticNode | None = None
-    adapter: ExchangeAdapter | None = None
+    adapter: AttachableAdapter | None = None
 
     @cached_property
     def num_clients(self) -> int:

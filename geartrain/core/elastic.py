@@ -24,8 +24,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.common.errors import StrategyError
-from geartrain.common.options import Option
 from geartrain.core.membership import Members, Membership, SharedState
 from geartrain.core.model.local_shards import local_tensor
 
@@ -306,14 +304,3 @@ class ElasticNode(ABC):
     @abstractmethod
     def close(self) -> None:
         """Tell the others that this node is gone, and disconnect. Call this also after an error."""
-
-
-def unsupported_strategy_error(strategy: object) -> StrategyError:
-    """Return the error for a strategy whose exchanges do not go through `Context.membership`."""
-    return StrategyError(
-        "{} needs a fixed set of workers, so it cannot train with {}\n"
-        "  use ddp, local_sgd or a preset such as diloco, without servers or sampling; to shard the model within "
-        "each node, give one as in parallel:dp_shard=8,replicate=diloco",
-        str(strategy),
-        Option("join"),
-    )

@@ -400,6 +400,17 @@ def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
     )
 
 
+def unsupported_strategy_error(strategy: Strategy) -> StrategyError:
+    """Return the error for a strategy whose exchanges do not go through `Context.membership`."""
+    return StrategyError(
+        "{} needs a fixed set of workers, so it cannot train with {}\n"
+        "  use ddp, local_sgd or a preset such as diloco, without servers or sampling; to shard the model within "
+        "each node, give one as in parallel:dp_shard=8,replicate=diloco",
+        str(strategy),
+        Option("join"),
+    )
+
+
 def check_supports_sharded_replicas(strategy: Strategy) -> None:
     """Raise `StrategyError` unless `strategy` can synchronize the replicas of a sharded model."""
     requirements = strategy.requirements

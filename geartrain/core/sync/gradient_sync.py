@@ -85,12 +85,12 @@ def bucketed_hooks(
 
 
 def hint_if_slow(
-    strategy: object, hooks: StepHooks, ctx: Context, model: nn.Module, patience: float, task: Task | None = None
+    strategy: GivesHint, hooks: StepHooks, ctx: Context, model: nn.Module, patience: float, task: Task | None = None
 ) -> None:
     """Let the first of real workers log the strategy's hint, once it has waited `patience` seconds for gradients."""
     if ctx.rank != 0 or ctx.num_workers == 1 or ctx.control_plane.has_virtual_clock:
         return
-    if isinstance(strategy, GivesHint) and isinstance(hooks, GradientSyncHooks):
+    if isinstance(hooks, GradientSyncHooks):
         hooks.timer = ExchangeTimer(ctx, lambda split: strategy.hint(model, split, ctx.num_workers, task), patience)
 
 

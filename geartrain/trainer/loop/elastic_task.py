@@ -13,9 +13,9 @@ from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
-from geartrain.core.elastic import Assignment, ElasticLoop, ElasticNode, unsupported_strategy_error
+from geartrain.core.elastic import Assignment, ElasticLoop, ElasticNode
 from geartrain.core.model.local_shards import local_tensor
-from geartrain.core.strategy import Strategy
+from geartrain.core.strategy import Strategy, unsupported_strategy_error
 from geartrain.core.task.definition import Task, data_sources
 from geartrain.core.task.job_batches import JobBatches
 from geartrain.core.training_step import HookedWorker

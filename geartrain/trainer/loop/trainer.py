@@ -28,10 +28,10 @@ from geartrain.common.job_record import Event
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
-from geartrain.core.adaptation import AdapterFactory, StrategyChange
+from geartrain.core.adaptation import StrategyChange
 from geartrain.core.compilation import CompiledBlocks
-from geartrain.core.context import Context
-from geartrain.core.elastic import RepeatStep, unsupported_strategy_error
+from geartrain.core.context import AdapterFactory, Context
+from geartrain.core.elastic import RepeatStep
 from geartrain.core.optim.optimizer_step import OptimizerStep, collect_optimizers
 from geartrain.core.protocols import (
     PreparesData,
@@ -47,7 +47,9 @@ from geartrain.core.strategy import (
     check_supports_meta,
     check_task_kind,
     shares_steps,
+    unsupported_strategy_error,
 )
+from geartrain.core.sync.exchange_timer import GivesHint
 from geartrain.core.sync.gradient_sync import hint_if_slow
 from geartrain.core.sync.requests import PREEMPTED, RequestKind
 from geartrain.core.sync_batch_norm import (
@@ -484,7 +486,11 @@ class _WorkerLoop:
             averages=trainer.averages_replicas,
         )
         self._runner = StepRunner(self._training, ctx, worker, self._guard, self._average, rounds.reason_to_skip_step)
-        if trainer.hint_after is not None and isinstance(worker, HookedWorker):
+        if (
+            trainer.hint_after is not None
+            and isinstance(worker, HookedWorker)
+            and isinstance(trainer.strategy, GivesHint)
+        ):
             hint_if_slow(trainer.strategy, worker.step_hooks, ctx, worker.model, trainer.hint_after, trainer.task)
 
         self._reporter = self._create_reporter(ctx)

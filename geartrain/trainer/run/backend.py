@@ -14,7 +14,7 @@ from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.os_features import require_posix
 from geartrain.common.parts import load_entry_point
-from geartrain.core.adaptation import AdapterFactory
+from geartrain.core.context import AdapterFactory
 from geartrain.core.job_shape import JobShape
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.services import default_nodes

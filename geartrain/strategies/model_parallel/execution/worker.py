@@ -506,7 +506,7 @@ class ParallelWorker(HookedWorker):
         def follow_hooks() -> None:
             assert ctx.adapter is not None and isinstance(self.step_hooks, LocalShardStepHooks)
             self.step_hooks.follow_inner_hooks()
-            self._configure_exchange(ctx.adapter.strategy, hooks, ctx)
+            self._configure_exchange(ctx.adapter.strategy.name, ctx.adapter.is_sharding_invariant, hooks, ctx)
             self._replica_batch_weight = 1.0
             self._totals_group = self._find_totals_group()
 
@@ -521,19 +521,19 @@ class ParallelWorker(HookedWorker):
         )
         hooks = (ctx.adapter or strategy).attach(ctx, loop)
         self.step_hooks = LocalShardStepHooks(hooks, loop, shards)
-        self._configure_exchange(strategy, hooks, ctx)
+        self._configure_exchange(strategy.name, is_sharding_invariant(strategy), hooks, ctx)
 
-    def _configure_exchange(self, strategy: Strategy, hooks: StepHooks, ctx: Context) -> None:
+    def _configure_exchange(self, name: str, is_invariant: bool, hooks: StepHooks, ctx: Context) -> None:
         self._exchange_peers = None if hooks.needs_own_weight else hooks.gradient_group(ctx)
         if (self._exchange_peers is not None or hooks.needs_own_weight) and self._optimizer.scaler:
             raise StrategyError(
-                f"replicate={strategy.name} exchanges gradients, but each replica has its own float16 loss scale.\n"
+                f"replicate={name} exchanges gradients, but each replica has its own float16 loss scale.\n"
                 "  use autocast=torch.bfloat16"
             )
         # A strategy that sums the replicas' gradients needs each one's share of the global mean. The others need the
         # mean over the replica's own samples.
         self._normalizes_per_replica = hooks.needs_own_weight or not hooks.sums_gradients
-        if not is_sharding_invariant(strategy):
+        if not is_invariant:
             self._duplicate_shards = self._find_duplicate_shards()
 
     def _find_totals_group(self) -> dist.ProcessGroup:
