@@ -82,16 +82,12 @@ help:
 	@touch $@
 
 # The newest PyTorch, as `pip install` gives it to users: on Linux the CUDA build, which torchvision and timm need.
-# Megatron's argument parser is only in wheels for Python 3.12, but is plain Python.
-site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()[0])")
 .venv-newest/.all: $(REQUIREMENTS) tests/requirements-newest.txt tests/requirements-frameworks.txt \
   tests/requirements-flower.txt
 	@echo "installing the newest PyTorch and other frameworks into .venv-newest (7 GB)"
 	@$(PYTHON) -m venv --clear .venv-newest
 	@.venv-newest/bin/python $(INSTALL) -e . -r tests/requirements-newest.txt
 	@.venv-newest/bin/python -m pip install -qq --no-compile --no-deps -r tests/requirements-frameworks.txt
-	@.venv-newest/bin/python -m pip install -qq --no-compile --no-deps --python-version 3.12 --ignore-requires-python \
-	  --target "$(call site_packages,.venv-newest)" megatron-core==0.21.0
 	@# PEFT imports bitsandbytes if it can, so only the test that needs it adds this folder to the path.
 	@.venv-newest/bin/python -m pip install -qq --no-compile --no-deps --target .venv-newest/optional bitsandbytes==0.50.2
 	@.venv-newest/bin/python -m pip install -qq --no-compile --no-deps \

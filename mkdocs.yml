@@ -48,7 +48,6 @@ nav:
       - start/install.md
       - start/train.md
       - start/chat.md
-      - start/plan.md
   - Train:
       - train/own-loop.md
       - trainers/transformers.md
@@ -73,8 +72,8 @@ nav:
       - research/federated.md
       - research/describe-a-cluster.md
       - research/notebooks.md
-  - Plan:
-      - job/choose-gpus.md
+  - Predict:
+      - job/predict.md
       - job/out-of-memory.md
       - trainers/axolotl.md
       - trainers/deepspeed.md

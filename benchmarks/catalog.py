@@ -63,7 +63,6 @@ BENCHMARKS = (
         needs="google/bert_uncased_L-2_H-128_A-2 from Hugging Face",
     ),
     Benchmark("item-cache-memory", "speed.item_cache:memory", 1, "cached_gear's memory for a million items"),
-    Benchmark("baseline-step-times", "convergence.baselines:step_times", 3, "predicted steps of ResNet-50 and GPT-2"),
     Benchmark(
         "offload-memory",
         "speed.offload:memory",
@@ -72,7 +71,7 @@ BENCHMARKS = (
         needs="nats-server",
     ),
     Benchmark("codec-speed", "speed.codecs:speed", 0.3, "encoding and decoding with int8, int4 and int2 on a CPU"),
-    Benchmark("auto-large", "speed.auto_large:throughput", 0.3, "`auto` and `plan` with Llama on consumer GPUs"),
+    Benchmark("auto-large", "speed.auto_large:throughput", 0.3, "`auto` with Llama on consumer GPUs"),
     Benchmark(
         "pipeline-nodes",
         "speed.pipeline_nodes:memory_and_result",
@@ -134,10 +133,8 @@ BENCHMARKS = (
     ),
     Benchmark("memory", "accuracy.memory:peak_memory", 3, "predicted against measured tensor memory"),
     Benchmark("speed-memory", "speed.memory:growth", 15, "a worker's memory over 20,000 steps"),
-    Benchmark("speed-pruning", "speed.pruning:random_questions", 5, "random plans with and without pruning"),
-    Benchmark("speed-commands", "speed.plan:command_times", 2, "list, predict and plan against importing PyTorch"),
-    Benchmark("speed-plan", "speed.plan:cpu_times", 2, "CPU time of large plans"),
-    Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions, sweeps and large simulations"),
+    Benchmark("speed-commands", "speed.commands:command_times", 2, "list and predict against importing PyTorch"),
+    Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions and large simulations"),
     Benchmark(
         "speed-simulated-training", "speed.simulator:training_overhead", 2, "simulated training against plain loops"
     ),
@@ -215,6 +212,5 @@ BENCHMARKS = (
         needs=f"{NAMESPACES}, and nats-server",
     ),
     Benchmark("replica-drift", "faults.replica_drift:distances", 0.2, "how far healthy replicas drift apart"),
-    Benchmark("strategy-map", "figures.strategy_map:picture", 2, "the winner by bandwidth and model size"),
     Benchmark("bandwidth-figure", "figures.bandwidth:picture", 1, "the time to a target against bandwidth"),
 )

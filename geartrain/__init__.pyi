@@ -61,7 +61,6 @@ from .papers.dasgd.method import DaSGD as DaSGD
 from .papers.daso.method import DASO as DASO
 from .papers.dear.method import DeAR as DeAR
 from .papers.distgnn.method import DistGNN as DistGNN
-from .papers.dl_systems_survey.plan_many import plan_many as plan_many
 from .papers.dl_systems_survey.train_many import TrainManyResult as TrainManyResult
 from .papers.dl_systems_survey.train_many import train_many as train_many
 from .papers.dpsgd_hybrid.method import DPSGDHybrid as DPSGDHybrid
@@ -102,12 +101,6 @@ from .papers.streams.method import Streams as Streams
 from .papers.switchml.method import SwitchML as SwitchML
 from .papers.symsgd.method import SymSGD as SymSGD
 from .papers.universal_perf.method import TableWise as TableWise
-from .planning.job import JobConfig as JobConfig
-from .planning.plan import plan as plan
-from .planning.predict.predict import predict as predict
-from .planning.result import PlanResult as PlanResult
-from .planning.sweep.plans import sweep_plans as sweep_plans
-from .planning.sweep.sweep import sweep as sweep
 from .reports.combined_page import combine_reports as combine_reports
 from .reports.export import export as export
 from .reports.figure import Figure as Figure
@@ -117,6 +110,7 @@ from .simulator.cluster import Cluster as Cluster
 from .simulator.costs.model import CostModel as CostModel
 from .simulator.descriptions import describes as describes
 from .simulator.models.tracing.traceable_model import Model as Model
+from .simulator.runs.predict import predict as predict
 from .simulator.runs.run import Run as Run
 from .simulator.workload.spec import Workload as Workload
 from .strategies.compressed.demo import DeMo as DeMo

@@ -34,7 +34,7 @@ tuned for each network, on a separate seed. The search doubles and halves the le
 such as the period, until no neighboring setting is faster within the job's steps. For methods that change learning,
 a neighbor must gain 5 %, and a synchronous one is skipped if it would lose even with the steps of tuned exact training,
 unless the method has needed fewer. If a reported seed misses the target, up to two more settings are tried.
-The planner chooses the options of exact methods. Data-parallel workers get equal
+Predictions choose the options of exact methods. Data-parallel workers get equal
 batches, except in `ddp by speed` and `auto`.
 
 Speedups are geometric means, paired by seed, with Student's t intervals. They exclude the noise of tuning, so
@@ -43,8 +43,8 @@ no interval at the baseline's batch size and learning rate.
 
 **Predicted jobs** compare the step time of exact methods on 16 V100s, as `predict` does. The networks are the
 [presets](clusters.md) `dtfm-worldwide`, `ethernet-10g`, `v100x8-25g` and `ethernet-100g`, and the last with one GPU at
-half speed. All methods use the backend's collective algorithms, so none gets a hierarchical all-reduce, although
-`plan` would offer one. Parameter servers may use additional nodes, and `switchml` assumes a switch that can sum.
+half speed. All methods use the backend's collective algorithms, so none gets a hierarchical all-reduce.
+Parameter servers may use additional nodes, and `switchml` assumes a switch that can sum.
 
 [The papers' pages](papers.md) test the other methods in their own settings, such as PBox with its ten network cards."""
 

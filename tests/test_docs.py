@@ -211,7 +211,7 @@ def test_architecture_names_every_file_from_train_to_the_loss(workdir):
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=1", "train.py"]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     on_stack = set(re.findall(f"^{re.escape(str(ROOT))}/geartrain/(.*)", output, flags=re.MULTILINE))
-    assert "train.py" in on_stack
+    assert "trainer/train.py" in on_stack
     assert on_stack <= set(re.findall(r"`([\w/]+\.py)`", PAGES["explanation/architecture.md"]))
 
 

@@ -17,7 +17,7 @@ MODULES = sorted(
     for path in PACKAGE.rglob("*.py")
     if RUNNABLE_EXAMPLE.search(path.read_text(encoding="utf-8"))
 )
-SLOW_MODULES = ("geartrain.compare.conformance.check", "geartrain.planning.plan", "geartrain.planning.predict.predict")
+SLOW_MODULES = ("geartrain.compare.conformance.check", "geartrain.simulator.runs.predict")
 MARKS = dict.fromkeys(SLOW_MODULES, pytest.mark.extended)
 
 
@@ -33,6 +33,5 @@ def test_strategies_and_public_functions_have_examples():
         *SLOW_MODULES,
         "geartrain.compare.compare",
         "geartrain.simulator.runs.run",
-        "geartrain.planning.sweep.sweep",
     }
     assert {"geartrain.strategies.registry", *strategies, *api} <= set(MODULES)

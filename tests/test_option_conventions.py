@@ -17,9 +17,7 @@ COMMANDS = get_command(app).commands
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 WHOLE_COMMAND = re.compile(rf"geartrain (?:{'|'.join(COMMANDS)})\b[^`\n]*")
 
-COMMAND_LINE = ("cli/", "papers/cli.py", "planning/cli/")
-WRITERS_OF_COMMAND_LINES = ("planning/emit/", "planning/export.py")
-"""Files that write launch scripts and commands for the user to run, some of them for other programs."""
+COMMAND_LINE = ("cli/", "papers/cli.py")
 
 
 def our_flags():
@@ -98,7 +96,7 @@ def violations(trees, find, exempt=()):
 
 @pytest.mark.extended
 def test_only_the_command_line_spells_flags(trees):
-    exempt = (*COMMAND_LINE, *WRITERS_OF_COMMAND_LINES, "papers/readme.py")  # which looks for a heading with a flag
+    exempt = (*COMMAND_LINE, "papers/readme.py")  # which looks for a heading with a flag
     assert violations(trees, spelled_flags, exempt) == {}
 
 

@@ -18,7 +18,7 @@ from tests import library_program
 from tests.python_path import python_path
 
 PACKAGE = Path(geartrain.__file__).parent
-PARTS = ("papers", "planning")
+PARTS = ("papers",)
 UPPER_HALF = (*PARTS, "cli", "compare", "auto", "reports", "simulator")
 TEXT_SUFFIXES = (".py", ".toml", ".json", ".jinja", ".js", ".css")
 
@@ -50,9 +50,9 @@ def references_to(parts, path):
 @pytest.mark.parametrize(
     "source",
     [
-        "if TYPE_CHECKING:\n    from geartrain.planning.result import PlanResult",
+        "if TYPE_CHECKING:\n    from geartrain.reports.figure import Figure",
         "import_module('geartrain.simulator.engine')",
-        "render_template('planning/plan')",
+        "read_text('papers/dear/README.md')",
         "gt.reproduce('dear')",
         "from geartrain import compare",
         "from geartrain import papers",
@@ -68,7 +68,6 @@ def test_each_kind_of_reference_is_found(source, tmp_path):
     [
         pytest.param(UPPER_HALF, id="library"),
         pytest.param(PARTS, id="core", marks=pytest.mark.extended),
-        pytest.param(("papers",), id="all but papers", marks=pytest.mark.extended),
     ],
 )
 def test_no_file_names_a_folder_above_it(forbidden):
@@ -144,7 +143,7 @@ def test_commands_work_without_the_parts(run_core, tmp_path):
         return run_core("-m", "geartrain", *text.split(), *map(str, paths))
 
     listed = re.findall(r"^  ([a-z]+)  ", command("--help"), re.MULTILINE)
-    assert sorted(listed) == ["check", "compare", "doctor", "list", "report", "serve", "status", "train"]
+    assert sorted(listed) == ["check", "compare", "doctor", "list", "predict", "report", "serve", "status", "train"]
 
     strategies = command("list strategies --json")
     assert '"diloco"' in strategies
@@ -165,7 +164,7 @@ import json
 import geartrain as gt
 from geartrain import *
 
-assert not hasattr(gt, "plan") and not hasattr(gt, "Gear")
+assert not hasattr(gt, "reproduce") and not hasattr(gt, "Gear")
 trained = gt.train("digits", strategy="ddp", workers=2, steps=2, engine="simulated", out="trained")
 compared = gt.compare(task="digits", strategies=["ddp", "fsdp"], workers=2, steps=2, out="compared")
 page = gt.write_report(["trained", "compared"], "page.html").read_text(encoding="utf-8")

@@ -54,7 +54,7 @@ def test_import_loads_nothing_heavy():
 @pytest.mark.extended
 def test_api_function_is_not_shadowed_by_subpackage_import():
     done = run("import geartrain, geartrain.simulator.prediction.analytical", "print(geartrain.predict.__module__)")
-    assert done.stdout == "geartrain.planning.predict.predict\n", done.stderr
+    assert done.stdout == "geartrain.simulator.runs.predict\n", done.stderr
 
 
 def test_function_that_refers_to_the_package_can_be_sent_to_a_worker():

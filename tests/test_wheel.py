@@ -35,13 +35,12 @@ def run(arguments, exit_code=0):
 
 
 @pytest.mark.extended
-def test_planner_works_without_pytorch(workdir):
+def test_predict_works_without_pytorch(workdir):
     (workdir / "excludes.txt").write_text("torch\n")
     install(sys.executable, "--excludes", "excludes.txt", "--constraints", ROOT / "constraints.txt")
     assert not list(workdir.glob("tools/geartrain/lib/*/site-packages/torch"))
-    run("plan --workload llama3-8b:tuning=lora,seq_len=2048 --gpu h100 --tokens 50M --emit accelerate --out plan")
-    assert (workdir / "plan/accelerate.yaml").is_file()
-    assert (workdir / "plan/plan.html").is_file()
+    answer = run("predict llama3-8b --lora --seq-len 2048 --gpu 2xh100 --strategies auto")
+    assert answer["predictions"][0]["fits"]
 
 
 @pytest.mark.slow

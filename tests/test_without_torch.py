@@ -1,6 +1,6 @@
 """Tests of everything that must work without importing PyTorch or Transformers, in a process that has neither.
 
-That is help, listings, mistakes in arguments, and the strategies that `plan --gpu` and `predict` use by default.
+That is help, listings, mistakes in arguments, and the strategies that `predict` uses by default.
 """
 
 import contextlib
@@ -12,8 +12,6 @@ import sys
 import pytest
 
 from geartrain.cli.main import main
-from geartrain.common.parts import part_entry_points
-from geartrain.planning.sweep.sweep import DEFAULT_STRATEGIES
 from geartrain.strategies import STRATEGY_REGISTRY
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]  # the first test runs all commands
@@ -51,11 +49,11 @@ print(json.dumps(results))
 """
 
 LAYOUTS = [name for name, reference in STRATEGY_REGISTRY.builtin.items() if ".model_parallel." in reference]
-USED_BY_DEFAULT = ["single", *LAYOUTS, *part_entry_points("geartrain.searches"), *DEFAULT_STRATEGIES.split(",")]
+USED_BY_DEFAULT = ["single", *LAYOUTS, "ddp", "dear", "parameter_server"]
 PREDICT = "predict --workload alexnet --cluster dgx-h100 --workers 2 --json --strategies"
 PREDICTIONS = [f"{PREDICT} {name}" for name in USED_BY_DEFAULT]
-README_PLAN = "plan llama3-8b --lora --seq-len 2048 --tokens 50M"
-SWEEP_PREDICTION = "predict vgg16 --workers 8 --strategies ring,stanza --vary links.bandwidth=1Gbit/s..400Gbit/s"
+README_PREDICTION = "predict llama3-8b --gpu 8xh100 --strategies auto"
+BANDWIDTH_PREDICTION = "predict vgg16 --workers 8 --strategies ring,stanza --bandwidth 1Gbit/s,400Gbit/s"
 NOT_SHIPPED = "predict --workload gpt2:num_layers=1,seq_len=24 --gpu h100 --workers 2 --json"
 CONFIG = {"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
 
@@ -77,7 +75,7 @@ MISTAKES = [
     "predict --workload lama3-8b",
     "predict --workload gpt2:seq_lenn=8",
     "predict --task digits --cluster ethernet-11g",
-    "plan --workload gpt2 --gpu h10",
+    "predict --workload gpt2 --gpu h10",
     "train --task digits --strategy dpp --out run",
     "compare --workload resnet51",
     "train --task digts --steps 3 --out run",
@@ -93,23 +91,20 @@ MISTAKES = [
     "check --cluster dgx-h10 --task digits",
 ]
 ANSWERS = [
-    README_PLAN,
-    SWEEP_PREDICTION,
+    README_PREDICTION,
+    BANDWIDTH_PREDICTION,
     "predict --workload llama3-8b --gpu h100 --workers 8 --batch 16 --strategies fsdp",  # needs a remedy
     "predict --workload qwen3-0.6b:tuning=qlora,activation_checkpoint=blocks --gpu a10 --workers 1 --batch 1 --json",
-    "plan --workload llama3-70b --gpu h100 --workers 32 --batch 32 --json",  # loads the registered searches
-    "predict --workload alexnet --vary workers=2,4 --json",
-    "plan --workload llama3.2-1b:tuning=lora,seq_len=2048 --gpu h100 --workers 2 --tokens 1M --emit accelerate --json "
-    "--overwrite",
+    "predict --workload llama3-70b --gpu h100 --workers 32 --batch 32 --strategies auto --json",
+    "predict --workload alexnet --workers 2,4 --json",
 ]
 CACHED = [NOT_SHIPPED, "predict --workload hf:config.json:seq_len=16 --gpu h100 --workers 2 --json"]
 NEED_TORCH = [
     NOT_SHIPPED.replace("seq_len=24", "seq_len=25"),
     f"{PREDICT} powersgd",
-    "plan --workload alexnet --cluster ethernet-10g --workers 2",
     "train --task digits --steps 3 --out run",
 ]
-FIRST_PLAN = "plan --workload gpt2 --gpu h100 --workers 1"
+FIRST_PREDICTION = "predict --workload gpt2 --gpu h100 --workers 1"
 
 
 def run_here(command):
@@ -131,7 +126,7 @@ def runs(tmp_path_factory):
         patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
         patch.setattr("geartrain.simulator.models.trace_cache.MIN_TRACE_SECONDS", 0.0)
         with_torch = {command: run_here(command) for command in commands}
-        argv = [sys.executable, "-c", BLOCKED_RUN, FIRST_PLAN, *commands, *NEED_TORCH]
+        argv = [sys.executable, "-c", BLOCKED_RUN, FIRST_PREDICTION, *commands, *NEED_TORCH]
         done = subprocess.run(argv, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     without_torch = json.loads(done.stdout)
@@ -169,7 +164,7 @@ def test_command_that_needs_torch_says_how_to_install_it(runs, command):
     assert "pip install torch" in actual["err"]
 
 
-def test_plan_imports_nothing_for_pages_files_and_logs(runs):
-    _, actual = runs[FIRST_PLAN]
+def test_predict_imports_nothing_for_pages_files_and_logs(runs):
+    _, actual = runs[FIRST_PREDICTION]
     assert actual["code"] == 0
     assert not {"jinja2", "yaml", "tomlkit", "geartrain.core.trace.rank_log"} & set(actual["modules"])

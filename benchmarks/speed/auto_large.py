@@ -1,4 +1,4 @@
-"""What `auto` and `plan` are predicted to reach with large models on consumer GPUs."""
+"""What `auto` is predicted to reach with large models on consumer GPUs."""
 
 from __future__ import annotations
 
@@ -39,12 +39,10 @@ LLAMA_8B = {
 def throughput(quick: bool) -> Outputs:
     yield Header("job", "measure", "predicted", "target", "choice")
     name = "Llama 3 8B with LoRA, three 12 GB cards at 1 Gbit/s"
-    best = gt.plan(**LLAMA_8B).job.plan.best
-    yield name, "tokens/s of `plan`", f"{LLAMA_8B['seq_len'] / best.time_per_sample:,.0f}", 800, f"`{best.strategy}`"
-    if quick:
-        return
     (auto,) = gt.predict(**LLAMA_8B, strategies="auto", steps=STEPS)
     yield name, "tokens/s of `auto`", f"{LLAMA_8B['seq_len'] * auto.throughput:,.0f}", 800, f"`{auto.choice.strategy}`"
+    if quick:
+        return
 
     name = "Llama 3.2 1B, eight RTX 4090 at 100 Mbit/s, server at 1 Gbit/s"
     (auto,) = gt.predict(**LLAMA_1B, strategies="auto", steps=STEPS)

@@ -1,4 +1,4 @@
-"""The CPU time of predictions, sweeps and simulations, and the overhead of simulated training over plain loops."""
+"""The CPU time of predictions and simulations, and the overhead of simulated training over plain loops."""
 
 from __future__ import annotations
 
@@ -13,11 +13,8 @@ import torch.distributed as dist
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
 from geartrain.core.context import Context
-from geartrain.planning.predict.predict import PredictOptions
-from geartrain.planning.predict.what_if import with_cluster_value
-from geartrain.planning.sweep.axis import parse_sweep_axis
-from geartrain.planning.sweep.runner import run_sweep
 from geartrain.simulator.cluster import load_cluster
+from geartrain.simulator.cluster.what_if import with_cluster_value
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.analytical import predict
@@ -100,15 +97,6 @@ def prepare_predictions(count: int) -> Callable[[], object]:
     return lambda: [predict(spec) for spec in specs]
 
 
-def prepare_sweep(max_ranks: int) -> Callable[[], object]:
-    jobs = [
-        PredictOptions(get_workload("vgg16"), cluster=CLUSTER, strategies=parse(strategy), batch_per_worker=32)
-        for strategy in ("ddp", "parameter_server:servers=4", "dear")
-    ]
-    axes = [parse_sweep_axis("links.bandwidth=1Gbit/s..100Gbit/s:20"), parse_sweep_axis(f"ranks=2..{max_ranks}")]
-    return lambda: run_sweep(jobs, axes)
-
-
 def prepare_llama_405b(ranks: int) -> Callable[[], object]:
     """Predict the layout of Grattafiori et al. 2024, arXiv 2407.21783, table 4."""
     spec = RunSpec(
@@ -138,7 +126,6 @@ def prepare_resnet_steps(ranks: int) -> Callable[[], object]:
 # Description, preparation, its size in a full and in a quick run, and the target in CPU seconds.
 SPEED_CASES = (
     ("{:,} varied predictions", prepare_predictions, 1000, 1, 10),
-    ("a sweep of three strategies over 20 bandwidths and 2 to {:,} workers", prepare_sweep, 1024, 4, 60),
     ("one prediction for Llama 3 405B on {:,} GPUs", prepare_llama_405b, 16_384, 128, 1),
     ("20 all-reduces of 4 kB on {:,} simulated ranks", prepare_all_reduces, 1024, 4, 4),
     ("two timing-only steps of ResNet-50 on {:,} simulated ranks", prepare_resnet_steps, 1024, 2, 60),

@@ -1,4 +1,4 @@
-"""Finds the ways to train on one set of workers, with the layout search of `plan`."""
+"""Finds the ways to train on one set of workers."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from geartrain.strategies.model_parallel.parallel import Parallel
 _NUM_SMALL_BUCKETS = 8
 
 _TIGHT_FIT_PENALTY = 1.5
-"""Higher than in `plan`, since nobody reviews this choice. It exceeds the cost of activation checkpointing."""
+"""Higher than in the layout search, since nobody reviews this choice. Activation checkpointing costs less."""
 
-# Tensor and context parallelism are left to `plan`, because they do not work with every model.
+# Tensor and context parallelism are only predicted (`auto/prediction.py`), because they do not work with every model.
 _SPLIT_LAYOUTS = LayoutSearchSpace(
     axes=("pp",),
     shardings=("zero3", "zero3_no_reshard"),
@@ -261,7 +261,6 @@ class CandidateSearch:
         found = MeshSearch(predictor, len(self.ranks), self._job.batch).run()
         if not found:
             return None
-        assert found[0].layout is not None
         best = self._candidate(found[0].layout, exchange)
         if best is None or best.has_spare_memory or best.layout.activation_checkpoint == "full":
             return best

@@ -147,7 +147,7 @@ class AutoSearch:
         else:
             message = (
                 f"the model fits in no layout that auto tries: {need}.\n"
-                "  give more workers, or let `geartrain plan` try other ways to save memory"
+                "  give more workers, or let `geartrain predict --strategies auto` try further layouts"
             )
         return InsufficientMemoryError(message, required_bytes=usage.required, available_bytes=usage.capacity)
 

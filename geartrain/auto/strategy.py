@@ -126,7 +126,7 @@ class Auto(CostBasedChoice, Strategy):
         """Return the run that `train` would choose for `spec`. Raises `ConfigurationError` if there is none."""
         if not spec.framework_profile.is_eager:
             raise StrategyError(
-                "auto is predicted only for geartrain's own trainer.\n  leave out {}, or use `geartrain plan`",
+                "auto runs only in geartrain's own trainer.\n  leave out {}, or use `geartrain predict`",
                 Option("framework"),
             )
         job = AutoJob(

@@ -91,9 +91,8 @@ def _check_names(params: Mapping[str, Any]) -> None:
     for name in _plain_names(params.get("cluster")):
         load_cluster(name)
     for name in _plain_names(params.get("gpu")):
-        if name != "all":
-            resolve_gpu_name(split_gpu_count(name)[0])
-    if params.get("workload") and "model" not in params:  # a job adds advice to this error
+        resolve_gpu_name(split_gpu_count(name)[0])
+    if params.get("workload") and "model" not in params:  # predict adds advice to this error
         check_workload_name(params["workload"])
     tasks = params.get("task") or ()
     for text in [tasks] if isinstance(tasks, str) else tasks:

@@ -31,9 +31,9 @@ _ADVICE_BY_FOREIGN_FLAG = {
         "give the total number of processes as --workers N",
     ),
     "--model": "give the model as --workload NAME or --task NAME",
-    "--per-device-train-batch-size": "plan and predict call it --micro-batch",
-    "--gradient-accumulation-steps": "give plan or predict the global --batch and the --micro-batch",
-    "--use-liger-kernel": "plan and predict call it --fused-loss",
+    "--per-device-train-batch-size": "predict calls it --micro-batch",
+    "--gradient-accumulation-steps": "give predict the global --batch and the --micro-batch",
+    "--use-liger-kernel": "predict calls it --fused-loss",
 }
 """Advice for flags that users know from other tools, and that no similar spelling would lead to."""
 
@@ -215,7 +215,7 @@ def as_actionable_error(error: BaseException) -> GeartrainError | None:
     if isinstance(error, ModuleNotFoundError) and error.name == "torch":
         return ConfigurationError(
             "this needs PyTorch, which is not installed; install it with `pip install torch`\n"
-            "  without it, predict and plan work for exact strategies, rented GPUs (--gpu) and built-in workloads "
+            "  without it, predict works for the common exact strategies and built-in workloads "
             "with default options; Llama 3 and Qwen3, among others, also take tuning=lora and seq_len=2048"
         )
     if isinstance(error, MemoryError) or "can't allocate memory" in str(error):

@@ -12,18 +12,15 @@ from geartrain.common.terminal_text import format_two_column_entry, wrap_text
 _UNGROUPED = "Other options"
 _OPTION_GROUPS = {
     "Arguments": "",
-    "Model and strategy": "config task workload strategy strategies framework layer-groups vary runs",
+    "Model and strategy": "config task workload strategy strategies framework layer-groups",
     "Settings": "lora qlora lora-rank seq-len image-size dtype optimizer micro-batch gradient-checkpointing fused-loss",
-    "Hardware": "gpu cluster workers engine device compile price",
-    "Training": (
-        "steps epochs completed-steps tokens examples data batch batch-per-worker batch-split seed seeds "
-        "lr-scale lr-scales"
-    ),
-    "Goals": "target-loss target-metric max-time budget min-efficiency",
+    "Hardware": "gpu cluster workers bandwidth engine device compile",
+    "Training": "steps epochs batch batch-per-worker batch-split seed seeds lr-scale lr-scales",
+    "Goals": "target-loss target-metric budget",
     "Evaluation": "evaluate evaluate-every keep-best count-evaluation",
     "Timing": "compute simulate measured-step-time",
     "Resuming and failures": "checkpoint-every keep-checkpoints background-checkpoints resume trust timeout",
-    "Output": "out to log-to log-every emit plot keep-models profile trace overwrite details json verbose",
+    "Output": "out to log-to log-every plot keep-models profile trace overwrite details json verbose",
     _UNGROUPED: "",
 }
 _GROUP_BY_FLAG = {f"--{name}": group for group, names in _OPTION_GROUPS.items() for name in names.split()}

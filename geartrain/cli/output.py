@@ -41,7 +41,7 @@ class _EscapingConsole(Console):
         return super().render_str(escape_control_characters(text), **options)
 
     def on_broken_pipe(self) -> None:
-        # Rich would exit here. But `plan --out DIR | head -1` has yet to write its files.
+        # Rich would exit here. But `predict --plot FILE | head -1` has yet to write its file.
         _discard_output(self.file)
 
 

@@ -143,7 +143,7 @@ class UntraceableTaskError(TaskError):
 
 
 class InsufficientMemoryError(ConfigurationError):
-    """Raised when the planner finds no training configuration that fits in device memory.
+    """Raised when a search finds no training configuration that fits in device memory.
 
     Args:
         message: Names the largest memory consumer and possible remedies.
@@ -155,11 +155,6 @@ class InsufficientMemoryError(ConfigurationError):
         super().__init__(message)
         self.required_bytes = required_bytes
         self.available_bytes = available_bytes
-
-    @property
-    def missing_bytes(self) -> int:
-        """The memory shortfall in bytes."""
-        return self.required_bytes - self.available_bytes
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (_rebuild_memory_error, (str(self), self.required_bytes, self.available_bytes))

@@ -72,13 +72,3 @@ def format_duration(seconds: float, digits: int = 2) -> str:
         if seconds >= shortest:
             return f"{format_number(seconds / size, digits)} {unit}"
     return format_time(round_to_digits(seconds))
-
-
-def format_dollars(value: float, digits: int = 2) -> str:
-    """Format an estimated cost with significant `digits`, such as "$17,000" or "$4.20"."""
-    if value < 1:  # a third digit would be rounded a second time, to cents
-        digits = min(digits, 2)
-    rounded = round_to_digits(value, digits)
-    if rounded >= 10 and not rounded % 1:
-        return f"${rounded:,.0f}"
-    return f"${rounded:.2f}" if rounded >= 0.01 else "<$0.01"

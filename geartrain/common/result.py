@@ -56,7 +56,7 @@ DisplayItem = Table | Paragraph
 
 
 class Result(ABC):
-    """Base class for the results of `compare`, `predict`, `plan` and `sweep`.
+    """Base class for the results of `compare`, `predict` and `reproduce`.
 
     Printing a result gives the same text as the command line. Numbers are in SI units: seconds, bytes and joules.
     """

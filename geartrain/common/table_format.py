@@ -54,16 +54,6 @@ def build_table(
     return table
 
 
-def table_from_rows(headers: Sequence[str], rows: Iterable[Sequence[str]] = (), *, num_labels: int = 1) -> Table:
-    """Build a table whose first `num_labels` columns are left-aligned, and the others right-aligned."""
-    table = Table()
-    for index, header in enumerate(headers):
-        table.add_column(header, justify="left" if index < num_labels else "right")
-    for row in rows:
-        table.add_row(*row)
-    return table
-
-
 @dataclass(frozen=True)
 class _TextColumn:
     """A column as lines of text. The first cell is the header."""

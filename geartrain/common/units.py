@@ -1,7 +1,7 @@
 """Converts between strings with units and numbers in SI base units.
 
 Users write quantities with a unit ("25 Gbit/s", "50 us", "80 GiB"). Internally they are seconds, bytes, bytes per
-second, FLOP, FLOP per second, watts or USD per second. A string without a unit is rejected.
+second, FLOP, FLOP per second or watts. A string without a unit is rejected.
 
     parse_bandwidth("25 Gbit/s")  ->  3.125e9      bytes per second
     parse_time("50 us")           ->  5e-05        seconds
@@ -24,7 +24,7 @@ from typing import Literal
 
 from geartrain.common.errors import UnitError
 
-QuantityName = Literal["rate", "time", "size", "flops", "flop", "power", "price", "arrivals"]
+QuantityName = Literal["rate", "time", "size", "flops", "flop", "power", "arrivals"]
 
 _DECIMAL_PREFIXES = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18}
 _BINARY_PREFIXES = {"Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}
@@ -223,15 +223,6 @@ POWER = Quantity(
     min_value=1e-6,
     max_value=1e12,
 )
-PRICE = Quantity(
-    name="price",
-    units={"USD/s": Fraction(1), "USD/h": Fraction(1, 3600)},
-    example="32.77 USD/h",
-    display_units=("USD/h",),
-    round_trip_units=("USD/s", "USD/h"),
-    min_value=1e-12,
-    max_value=1e9,
-)
 SAMPLE_RATE = Quantity(
     name="data arrival rate",
     units=_prefixed_unit_factors("samples/s", Fraction(1), binary=False),
@@ -248,7 +239,6 @@ QUANTITIES: Mapping[str, Quantity] = {
     "flops": FLOP_RATE,
     "flop": FLOP_COUNT,
     "power": POWER,
-    "price": PRICE,
     "arrivals": SAMPLE_RATE,
 }
 

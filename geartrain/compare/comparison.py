@@ -306,5 +306,6 @@ def _out_of_memory_messages(verdicts: Sequence[Verdict]) -> list[str]:
     return [
         f"{len(shortages)} of {total} run(s) would not fit in memory; the times ignore this.",
         *shortages,
-        f"Try a smaller {Option('batch')} or the strategy fsdp. `geartrain plan` finds what fits.\n",
+        f"Try a smaller {Option('batch')} or the strategy fsdp. "
+        "`geartrain predict --strategies auto` finds what fits.\n",
     ]

@@ -207,7 +207,7 @@ class Strategy(ABC):
     def effect(self) -> TrainingEffect:
         """How the strategy changes training; see `EFFECT_DESCRIPTIONS`.
 
-        `plan` ranks "exact" strategies by time alone, and the conformance suite verifies that they are exact.
+        Searches rank "exact" strategies by time alone, and the conformance suite verifies that they are exact.
         """
         return "exact"
 

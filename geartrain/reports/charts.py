@@ -145,13 +145,12 @@ class StackedTimeBar:
 
 @dataclass(frozen=True)
 class HeatmapCell:
-    """One cell of a heatmap. `category` selects its color, and `label` is printed on it if there is space."""
+    """One cell of a heatmap. `label` is printed on it if there is space."""
 
     column: int
     row: int
     label: str
     tooltip: str
-    category: str = ""
     opacity: float = 1.0
 
 
@@ -379,7 +378,6 @@ def heatmap_chart(
     rows: Sequence[str],
     x_title: str,
     y_title: str,
-    colors: Mapping[str, str] | None = None,
 ) -> alt.LayerChart:
     """Return a grid of colored cells.
 
@@ -389,7 +387,6 @@ def heatmap_chart(
         rows: Row labels from top to bottom.
         x_title: Title of the columns.
         y_title: Title of the rows.
-        colors: Color of each category, listed in a legend. If None, all cells have the same color.
     """
     import altair as alt
 
@@ -404,7 +401,7 @@ def heatmap_chart(
 
     x = position("column", columns, x_title)
     y = position("row", rows, y_title)
-    color = _color_encoding("category", colors) if colors else alt.value(PALETTE[0])
+    color = alt.value(PALETTE[0])
     rect = {"type": "rect", "stroke": COLORS["card"], "strokeWidth": 0.5}
     layers = [
         _single_mark_chart(

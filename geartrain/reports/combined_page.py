@@ -25,7 +25,7 @@ def combine_reports(
     """Write the reports of several results as one self-contained HTML page, and return its path.
 
     Args:
-        results: Results of `train`, `compare`, `plan` or other functions, by heading, in page order.
+        results: Results of `train`, `compare`, `predict` or other functions, by heading, in page order.
         file: The page to write.
         title: The title of the page.
         overwrite: Replace an existing file.
@@ -35,7 +35,7 @@ def combine_reports(
         OutputError: If the file cannot be written.
     """
     if not isinstance(results, Mapping) or not all(hasattr(result, "to_html") for result in results.values()):
-        raise ConfigurationError('results must map headings to results, like {"Plan": geartrain.plan(...)}')
+        raise ConfigurationError('results must map headings to results, like {"Run": geartrain.train(...)}')
     path = Path(file)
     check_output_files([path], overwrite)
     parts = {heading: Markup(result.to_html().split(_CONTENT_MARKER)[1]) for heading, result in results.items()}

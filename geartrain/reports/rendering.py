@@ -31,7 +31,7 @@ _INVALID_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uf
 def render_template(name: str, /, **context: object) -> str:
     """Render a template. Templates are not type-checked, so pass only views and plain values.
 
-    The name "package/page" stands for `package/templates/page.html.jinja`. A name without a package is in this one.
+    The name "page" stands for `templates/page.html.jinja`.
     """
     return template_environment().get_template(f"{name}.html.jinja").render(context)
 
@@ -83,9 +83,7 @@ def _read_asset(name: str) -> Markup:
 
 
 def _read_template(name: str) -> str:
-    package, _, file_name = name.rpartition("/")
-    folder = resources.files("geartrain").joinpath(package or "reports", "templates")
-    return folder.joinpath(file_name).read_text(encoding="utf-8")
+    return resources.files("geartrain.reports").joinpath("templates", name).read_text(encoding="utf-8")
 
 
 def _inline_svg(chart: alt.LayerChart) -> Markup:

@@ -22,7 +22,7 @@ class ProgressUpdate:
     """The argument passed to a `progress` callback.
 
     Attributes:
-        done, total: Finished and total runs of a comparison, or points of a sweep. Both are 0 for `plan`.
+        done, total: Finished and total runs of a comparison or a prediction.
             The total is 0 for `reproduce` and for the race of `search`, which do not know it in advance.
         text: One line describing what started or finished, or how long a search will take. Empty if there are too many
             items to describe.

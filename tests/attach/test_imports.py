@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-UPPER_HALF = {"papers", "planning", "cli", "compare", "auto", "reports", "simulator"}
+UPPER_HALF = {"papers", "cli", "compare", "auto", "reports", "simulator"}
 MAX_LINES = 25_000
 
 SCRIPT = """

@@ -121,17 +121,16 @@ def test_a_large_model_saves_memory_and_traffic():
 
 
 @pytest.mark.extended
-def test_auto_and_plan_pipeline_a_model_that_fits_on_no_node():
+def test_auto_pipelines_a_model_that_fits_on_no_node():
     (by_hand,) = gt.predict(**LLAMA_8B, strategies="pipeline:num_microbatches=24,activation_checkpoint=full")
     (auto,) = gt.predict(**LLAMA_8B, strategies="auto")
     assert auto.choice.forecast.single_machine is None
     assert auto.step_time < 1.01 * by_hand.step_time
-    assert gt.plan(**LLAMA_8B).job.plan.best.step_time < 1.01 * by_hand.step_time
-    assert gt.plan(**LLAMA_8B, framework="transformers").job.plan.best.layout.pp == 1
+    assert not gt.predict(**LLAMA_8B, strategies="auto", framework="transformers")[0].bubble
 
     elastic = gpu_cluster({"rtx-3060": 3}, "1 Gbit/s", "1 ms", server="1 Gbit/s")
     with pytest.raises(InsufficientMemoryError, match="torchrun"):
-        gt.plan(**{**LLAMA_8B, "cluster": elastic})
+        gt.Run(**{**LLAMA_8B, "cluster": elastic}, strategy="auto").predict()
 
 
 @pytest.mark.slow

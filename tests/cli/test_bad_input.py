@@ -13,7 +13,6 @@ from geartrain.cli.main import main
 from geartrain.common.errors import (
     ConfigurationError,
     StrategyError,
-    TaskError,
 )
 from tests.cli.calls import assert_rejected
 
@@ -45,21 +44,8 @@ def run_cli(capsys, *args):
         (["compare", "--task", "digits:hidden_size=1000000000000"], ConfigurationError, "hidden_size 1000000000000"),
         (["compare", "--task", "digits:hidden_size=1000000000"], ConfigurationError, "TiB"),
         (["predict", "--workload", "gpt2:seq_len=99999999999"], ConfigurationError, "seq_len=99999999999"),
-        (["predict", "--workload", "gpt2:seq_len=999999999"], TaskError, "seq_len=999999999"),
-        (["predict", "--workload", "alexnet", "--vary", "workers=1..100000000"], ConfigurationError, "131,072"),
-        (
-            [
-                "predict",
-                "--workload",
-                "alexnet",
-                "--vary",
-                "links.latency=1us..1s:999",
-                "--vary",
-                "links.bandwidth=1MB/s..9GB/s",
-            ],
-            ConfigurationError,
-            "24,975",
-        ),
+        (["predict", "--workload", "gpt2:seq_len=999999999"], ConfigurationError, "seq_len=999999999"),
+        (["predict", "--workload", "alexnet", "--workers", "1,100000000"], ConfigurationError, "100000000"),
         ([*PREDICT, "--strategies", "parameter_server:servers=1e20"], StrategyError, "'1e20'"),
         ([*PREDICT, "--strategies", "parameter_server:servers=1000000000"], StrategyError, "131072"),
         ([*PREDICT, "--strategies", "adascale:scale=inf"], StrategyError, "'inf'"),
@@ -219,11 +205,24 @@ def test_results_that_cannot_be_written_are_an_error():
 @pytest.mark.multi
 @pytest.mark.parametrize("flags", [[], ["--json"]], ids=["text", "json"])
 def test_files_are_written_after_the_reader_closes_the_pipe(flags, tmp_path):
-    arguments = ["plan", "--workload", "gpt2", "--gpu", "h100", "--workers", "1", "--out", str(tmp_path), *flags]
+    arguments = [
+        "compare",
+        "--workload",
+        "alexnet",
+        "--strategies",
+        "ddp",
+        "--steps",
+        "1",
+        "--jobs",
+        "1",
+        "--out",
+        str(tmp_path),
+        *flags,
+    ]
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "w") as pipe:
         done = subprocess.run([sys.executable, "-m", "geartrain", *arguments], stdout=pipe, stderr=pipe)
     assert done.returncode == 0
-    assert json.loads((tmp_path / "plan.json").read_text())
-    assert (tmp_path / "plan.html").is_file()
+    assert json.loads(next(tmp_path.rglob("run.json")).read_text())
+    assert (tmp_path / "report.html").is_file()

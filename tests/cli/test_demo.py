@@ -41,11 +41,3 @@ def test_demo_trains_predicts_compares_and_survives_a_killed_node(workdir, monke
     assert elastic.quality.metric == pytest.approx(training.quality.metric, abs=0.02)
 
     assert (out / "report.html").read_text().count("<article") == 3
-
-
-@pytest.mark.slow
-@pytest.mark.multi
-def test_planned_run_beats_synchronous():
-    done = subprocess.run([sys.executable, EXAMPLES / "plan.py"], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(r"^Run\(.*\): 1\.\d+ times as fast as ddp", done.stdout.splitlines()[-1])

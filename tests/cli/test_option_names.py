@@ -36,14 +36,13 @@ FUNCTIONS = {
     "serve": ["serve"],
     "status": ["status"],
     "doctor": ["doctor", "self_test"],
-    "plan": ["plan", "plan_many", "sweep_plans"],
-    "predict": ["predict", "sweep"],
+    "predict": ["predict"],
     "reproduce": ["reproduce", "recorded_verdicts"],
     "train": ["train", "train_many"],
 }
 """The functions that each command calls, one in each of its modes."""
 
-PYTHON_ONLY = {"progress", "callbacks", "executor", "tasks", "workloads", "name"}
+PYTHON_ONLY = {"progress", "callbacks", "executor", "tasks", "name"}
 """Parameters that commands derive: from a repeated flag, or from the file to write."""
 
 

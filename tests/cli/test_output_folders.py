@@ -47,23 +47,22 @@ def out(finished, tmp_path, monkeypatch):
     [
         f"{COMPARE} --out out",
         "compare --resume out --overwrite",
-        "plan --workload alexnet --cluster ethernet-1g --workers 2 --out out",
-        "predict --workload alexnet --cluster ethernet-1g --vary workers=2,4 --out out",
+        "predict --workload alexnet --cluster ethernet-1g --workers 2,4 --plot out/loss.png",
         "reproduce stanza --out out",
         f"report out/{RUN} --out out/index.html",
-        "doctor --cluster-out out/plan.toml",
+        "doctor --cluster-out out/cluster.toml",
         f"{COMPARE} --plot out/loss.png",
         "report out --to csv:out",
     ],
 )
 def test_results_are_not_replaced_by_default(out, command):
-    for name in ("plan.toml", "plan.json", "index.html", "reproduction.json", "steps.csv", "loss.png"):
+    for name in ("cluster.toml", "index.html", "reproduction.json", "steps.csv", "loss.png"):
         (out / name).write_text("earlier")
     before = contents(out)
     with pytest.raises(TaskError) as error:
         run(command)
     # The files above are not ours, so only a command that was given their name may offer to replace them.
-    is_ours_or_named = not command.startswith(("plan", "predict", "reproduce")) and "csv:" not in command
+    is_ours_or_named = not command.startswith("reproduce") and "csv:" not in command
     assert (Option("overwrite", True) in error.value.options) == is_ours_or_named
     assert contents(out) == before
 

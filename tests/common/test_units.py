@@ -142,7 +142,7 @@ def test_exact_format_is_short():
 
 
 @given(st.data())
-@pytest.mark.parametrize("quantity", ["rate", "time", "flops", "flop", "power", "price"])
+@pytest.mark.parametrize("quantity", ["rate", "time", "flops", "flop", "power"])
 def test_exact_format_round_trips(quantity, data):
     value = data.draw(valid_values(quantity))
     assert units.QUANTITIES[quantity].parse(units.format_exact(value, quantity)) == value

@@ -169,7 +169,7 @@ def test_progress_callback_receives_updates():
     assert [(update.done, update.total) for update in updates] == [(0, 3), (1, 3), (1, 3), (2, 3), (2, 3), (3, 3)]
     assert updates[-1].text.startswith("dear on ethernet-10g with 2 worker(s)")
     updates.clear()
-    gt.sweep(workload="alexnet", strategies="ddp", vary="workers=2,4", progress=updates.append)
+    gt.predict(workload="alexnet", strategies="ddp", workers=[2, 4], progress=updates.append)
     assert updates[-1].done == updates[-1].total == 2
 
 

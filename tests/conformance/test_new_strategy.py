@@ -6,14 +6,11 @@ import sys
 import pytest
 
 from geartrain.cli.main import main
-from geartrain.planning import search_space
-from geartrain.planning.search import plan
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests import strategy_docs
 from tests.conformance import test_conformance as suite
 from tests.conformance import test_resume
 from tests.conformance.gathered import STRATEGY_SOURCE
-from tests.planning import builders
 
 
 @pytest.fixture(autouse=True)
@@ -58,15 +55,12 @@ def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
 
 
 @pytest.mark.slow
-def test_new_strategy_is_simulated_by_predict_and_plan(run):
+def test_new_strategy_is_simulated_by_predict(run):
     arguments = "--task digits --strategies ddp,gathered --cluster ethernet-1g --workers 4 --json"
     plain, gathered = json.loads(run("predict " + arguments))["predictions"]
     assert (plain["estimator"], gathered["estimator"]) == ("analytical model", "simulated")
     assert gathered["bytes_sent_per_rank"] == pytest.approx(2 * plain["bytes_sent_per_rank"], rel=1e-6)
     assert gathered["step_time"] > plain["step_time"]
-    found = plan(builders.plan_request(batch=8))
-    assert "gathered" in search_space.sync_equivalent_strategies()
-    assert "gathered" in [one.strategy.name for one in (found.best, *found.runners_up)]
 
 
 def test_new_strategy_appears_in_generated_docs():

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import geartrain as gt
-from geartrain.common.errors import ConfigurationError, StrategyError
+from geartrain.common.errors import StrategyError
 from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from tests.conformance.cases import SPECIALIZED_TASKS, strategy_variants
@@ -37,8 +37,6 @@ def test_unsuitable_partners_are_rejected(name):
     if task.kind.exclusive:
         with pytest.raises(StrategyError, match=f"fsdp cannot train .*{task.kind.strategies[0]}"):
             gt.compare(task=task, strategies="fsdp")
-        with pytest.raises(ConfigurationError, match="geartrain compare"):
-            gt.plan(task=task, cluster="ethernet-10g", workers=2)
 
 
 @pytest.mark.parametrize("name", NAMES)

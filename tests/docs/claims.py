@@ -25,21 +25,9 @@ def printed_values(runner, script, label):
     return [float(re.findall(rf"^{label} (\S+)$", output, re.MULTILINE)[-1]) for output in runner.outputs_of(script)]
 
 
-def repeat_as_json(runner, part):
-    """Run the command that contains `part` again with `--json`, and return the result."""
-    (source,) = (source for source in runner.outputs if part in source)
-    example = Example("command", f"{source} --json")
-    runner.run(example)
-    return json.JSONDecoder().raw_decode(runner.outputs[example.source])[0]
-
-
 def train_tutorial(runner):
     assert_written("runs/rings/model/model.safetensors", "accuracy.pdf", "runs/compare/report.html")
     assert read_json("runs/rings/run.json")["quality"]["metrics"]["accuracy"] > 0.9
-
-
-def plan_tutorial(runner):
-    assert_written("lora-plan/accelerate.yaml", "lora-plan/train.sh", "lora-plan/plan.html")
 
 
 def own_loop_guide(runner):
@@ -49,7 +37,7 @@ def own_loop_guide(runner):
 
 
 def bandwidth_guide(runner):
-    assert_written("runs/stanza/curves.svg", "bandwidth.svg")
+    assert_written("stanza.svg", "bandwidth.svg")
 
 
 def train_guide(runner):
@@ -74,7 +62,7 @@ def does_not_fit_guide(runner):
     # The runner has checked the exit codes, but a prediction that fails also exits with 1.
     for output in runner.outputs_of(DOES_NOT_FIT):
         assert output.startswith("Does not fit"), output
-    assert runner.outputs_of("geartrain plan")[0].startswith("Fits")
+    assert runner.outputs_of("--strategies auto")[0].startswith("Fits")
 
     for folder in Path("runs").iterdir():
         results = list(folder.rglob("run.json"))
@@ -82,12 +70,6 @@ def does_not_fit_guide(runner):
         for path in results:
             losses = list(read_json(path)["quality"]["losses"].values())
             assert sum(losses[-5:]) < sum(losses[:5]), path
-
-    schedule = repeat_as_json(runner, "--gpu 8xl40s")
-    assert len(schedule["trials"]) == 4
-    assert schedule["total_time"] < schedule["job_queue_time"]
-    schedule = repeat_as_json(runner, "--completed-steps")
-    assert [trial["completed_steps"] for trial in schedule["trials"]] == [25000, 0]
 
 
 def specialized_task_guide(runner):
@@ -106,7 +88,6 @@ CLAIMS = {
     "start/train.md": train_tutorial,
     "train/own-loop.md": own_loop_guide,
     "research/bandwidth.md": bandwidth_guide,
-    "start/plan.md": plan_tutorial,
     "train/tasks.md": train_guide,
     "research/write-a-strategy.md": strategy_guide,
     "job/out-of-memory.md": does_not_fit_guide,

@@ -11,12 +11,11 @@ LIBRARY = "the training library"
 COLORS = {TOOLS: "#e3ecfa", LIBRARY: "#fdeedb"}
 PACKAGES = {
     "papers": (TOOLS, "reproduce: one folder for each paper"),
-    "planning": (TOOLS, "plan, predict and sweeps"),
     "cli": (TOOLS, "the command line"),
     "compare": (TOOLS, "compare, the search, the tuner and check"),
     "auto": (TOOLS, "the choice of nodes, layout and exchange"),
     "reports": (TOOLS, "figures and HTML"),
-    "simulator": (TOOLS, "clusters, cost models, simulated and emulated engines"),
+    "simulator": (TOOLS, "predict, clusters, simulated and emulated engines"),
     "integrations": (LIBRARY, "Lightning and Transformers"),
     "trainer": (LIBRARY, "gt.train: the setup of a run, and its loop"),
     "attach": (LIBRARY, "gt.attach: distributes your own loop"),

@@ -2,7 +2,7 @@
 
 To replace the output that a page shows by what its examples print now, run
 
-    GEARTRAIN_REWRITE_DOCS=1 pytest tests/docs -k start/plan.md
+    GEARTRAIN_REWRITE_DOCS=1 pytest tests/docs -k start/train.md
 """
 
 import os
@@ -35,7 +35,6 @@ EXCEPTIONS = [
         "needs several nodes and a download; test_chat_page.py runs such a job",
     ),
     ("start/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
-    ("start/plan.md", "sh ", "needs a GPU; tests/planning/test_job.py trains a tiny model with its script"),
     (
         "train/clusters.md",
         (
@@ -70,7 +69,6 @@ QUICK_PAGES = ["trainers/axolotl.md", "start/install.md"]
 EXTENDED_PAGES = [
     "README.md",
     "start/train.md",
-    "start/plan.md",
     "research/notebooks.md",
     "research/write-a-strategy.md",
     "research/lesson.md",

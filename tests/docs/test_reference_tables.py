@@ -6,18 +6,20 @@ import os
 import pytest
 import typer
 
-import geartrain as gt
 from geartrain.cli.app import app
 from geartrain.simulator.graph.framework_profiles import list_frameworks, load_framework
 from geartrain.simulator.models.presets import PRESETS
+from geartrain.simulator.runs.predict_options import PredictOptions
 from tests.docs.markdown import GENERATED, generated_block, markdown_table
 from tests.docs.pages import PAGES, path_of
 
 
 def job_options():
-    flags = {flag.name: flag for flag in typer.main.get_command(app).commands["plan"].params}
+    flags = {flag.name: flag for flag in typer.main.get_command(app).commands["predict"].params}
     rows = [("`MODEL`", flags["model"].help)]
-    for field in dataclasses.fields(gt.JobConfig):
+    for field in dataclasses.fields(PredictOptions):
+        if field.name in ("workload", "progress"):
+            continue
         flag = flags[field.name]
         rows.append((", ".join(f"`{name}`" for name in (*flag.opts, *flag.secondary_opts)), flag.help))
     return markdown_table(("option", "meaning"), rows)

@@ -62,15 +62,6 @@ QWEN2 = {
     "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0},
 }
 COMPUTE = ("roofline:efficiency=0.5", "constant:10 us", "profile:v100", "profile:device.json")
-VARIED = (
-    "links.bandwidth=1Gbit/s..100Gbit/s:5",
-    "links.latency=0us..1ms:4",
-    "ranks=2..8",
-    "batch=32,64,128",
-    "strategy.bucket_size=1MiB..64MiB:3",
-    "device.memory=16GiB,80GiB",
-    "topology.link.bandwidth=1Gbit/s,10Gbit/s",
-)
 
 
 @cache
@@ -199,13 +190,9 @@ def profile(random, folder):
     ]
 
 
-def sweep(random, folder):
-    several = range(random.choice((1, 1, 2)))
-    vary = [
-        _mutate_within_limit(lambda: mutations.text(random, random.choice(VARIED)), r"(\d+)", 9_999) for _ in several
-    ]
-    flags = [part for text in vary for part in ("--vary", text)]
-    return ["predict", "--workload", _model(folder), "--strategies", "ddp,dear", "--workers", "2", *flags]
+def bandwidths(random, folder):
+    text = mutations.text(random, "1Gbit/s,2.5 GB/s")
+    return ["predict", "--workload", _model(folder), "--strategies", "ddp,dear", "--workers", "2", "--bandwidth", text]
 
 
 RUN = "ddp--local--2"
@@ -291,17 +278,11 @@ def transformers_config(random, folder):
     return ["predict", "--workload", f"hf:{folder / 'config.json'}:seq_len=8", "--workers", "1"]
 
 
-def plan(random, folder):
-    text = "--workers 2 --batch 8 --min-efficiency 0.5 --cluster ethernet-1g"
-    flags = _mutate_within_limit(lambda: mutations.text(random, text), r"--workers (\d+)", 99)
-    return ["plan", "--workload", _model(folder), *flags.split(" ")]
-
-
 CASES = {
     case.__name__: case
     for case in (
         *(cluster, device, predict_cluster, strategy, one_strategy, strategy_file, numbers, workload, configuration),
-        *(compute, profile, sweep, report, plan),
+        *(compute, profile, bandwidths, report),
         *(export, resume, transformers_config),
     )
 }

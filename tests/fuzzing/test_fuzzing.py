@@ -18,9 +18,7 @@ REGRESSION_SEEDS = [
     ("compute", 132),
     ("configuration", 1),
     ("configuration", 117),
-    ("plan", 1491),
     ("strategy", 6732),
-    ("sweep", 5050),
     ("workload", 96),
 ]
 """Inputs that once ended in a traceback, or never ended."""

@@ -102,21 +102,21 @@ def run_commands(copy, *commands):
 @pytest.mark.multi
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("removed", ["cocod-sgd", "galvatron"])  # the baseline of dasgd; a search of the planner
+@pytest.mark.parametrize("removed", ["cocod-sgd", "galvatron"])  # the baseline of dasgd; it extends the layout search
 def test_the_rest_works_without_a_paper(copy, removed):
     shutil.rmtree(copy / paper_folder(removed).name)
-    strategies, papers, _, plan, comparison = run_commands(
+    strategies, papers, _, predicted, comparison = run_commands(
         copy,
         "list strategies",
         "reproduce --list",
         "list strategies dasgd:period=2",
-        "plan --workload alexnet --cluster ethernet-10g --workers 2",
+        "predict --strategies auto --workload alexnet --cluster ethernet-10g --workers 2",
         f"{COMPARE} ddp,dasgd",
     )
     remaining = {name for name in STRATEGY_REGISTRY.builtin if PAPER_BY_STRATEGY.get(name) != removed}
     assert {row["name"] for row in strategies} == remaining
     assert {row["name"] for row in papers} == set(paper_names()) - {removed}
-    assert plan["step_time"] > 0
+    assert predicted["predictions"][0]["step_time"] > 0
     assert [run["final_loss"] > 0 for run in comparison["runs"]] == [True, True]
 
 

@@ -14,7 +14,7 @@ def figure_html(figure):
 
 
 def runs_table_html(runs):
-    return render_template("reports/runs_table", runs_table=build_runs_table(runs, rank_runs(runs)))
+    return render_template("runs_table", runs_table=build_runs_table(runs, rank_runs(runs)))
 
 
 class ParsedHtml(HTMLParser):

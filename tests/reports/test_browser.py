@@ -153,15 +153,12 @@ def test_report_prints_to_pdf(folder, tmp_path):
 
 
 @pytest.mark.timeout(240)
-def test_plan_and_combined_pages_fit_desktop_and_phone(tmp_path):
-    plan = gt.plan(workload="llama3-8b:num_layers=2,seq_len=256", gpu="h100", workers=[1, 2], batch=2, tokens="1B")
-    results = {"<b>Train": gt.train("digits", steps=2, engine="simulated", cluster="ethernet-1g"), "Plan": plan}
-    pages = {
-        plan.report(tmp_path / "plan.html"): [],
-        gt.combine_reports(results, tmp_path / "both.html"): ["1. <b>Train", "2. Plan"],
-    }
-    for page, headings in pages.items():
-        for width in (1280, 375):
-            seen = run_probe(page, LAYOUT_PROBE, width, tmp_path)
-            assert seen["overflow"] <= 0 and seen["timelineDrawn"] and seen["linkedHeadings"] == headings
-            assert 300 <= min(seen["chartWidths"]) <= max(seen["chartWidths"]) <= width
+def test_combined_page_fits_desktop_and_phone(tmp_path):
+    predictions = gt.predict(workload="alexnet", gpu="h100", workers=[1, 2], batch=2)
+    trained = gt.train("digits", steps=2, engine="simulated", cluster="ethernet-1g")
+    page = gt.combine_reports({"<b>Train": trained, "Predict": predictions}, tmp_path / "both.html")
+    for width in (1280, 375):
+        seen = run_probe(page, LAYOUT_PROBE, width, tmp_path)
+        assert seen["overflow"] <= 0 and seen["timelineDrawn"]
+        assert seen["linkedHeadings"] == ["1. <b>Train", "2. Predict"]
+        assert 300 <= min(seen["chartWidths"]) <= max(seen["chartWidths"]) <= width

@@ -87,12 +87,12 @@ def test_long_bar_label_is_truncated_before_its_suffix():
 
 @pytest.mark.parametrize("text", ["</text><img src=x>\"'&\\", "a\x00\x1b\ud800\u2028b", "__proto__"])
 def test_hostile_labels_render_as_text(text):
-    cell = HeatmapCell(0, 0, "A", text, text)
+    cell = HeatmapCell(0, 0, "A", text)
     for chart in (
         line_chart([replace(LINE, name=text, dash_legend_label=text)], X, Y),
         stacked_time_chart([StackedTimeBar(name=text, segments=(1, 0, 0))]),
         bar_chart([(text, 1.0, text)], X),
-        heatmap_chart([cell], columns=[text], rows=[text], x_title="x", y_title="y", colors={text: "red"}),
+        heatmap_chart([cell], columns=[text], rows=[text], x_title="x", y_title="y"),
     ):
         tags = {node.tag.partition("}")[2] for node in ElementTree.fromstring(render_svg(chart)).iter()}
         assert {"path", "text"} <= tags <= {"svg", "g", "rect", "path", "line", "text", "tspan"}

@@ -108,8 +108,8 @@ def test_linux_calls_are_guarded():
 
 @pytest.mark.multi
 @pytest.mark.slow
-def test_windows_predicts_plans_and_attaches_and_otherwise_points_to_wsl(tmp_path):
-    features = "import predict plan compare real train emulate attach join_from_loop"
+def test_windows_predicts_and_attaches_and_otherwise_points_to_wsl(tmp_path):
+    features = "import predict compare real train emulate attach join_from_loop"
     failures = run_session(tmp_path, features, PRETEND_PLATFORM="windows")
     assert list(failures) == ["real", "train", "emulate", "join_from_loop"], failures
     assert all("WSL" in message for message in failures.values())

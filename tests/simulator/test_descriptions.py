@@ -52,15 +52,17 @@ def test_each_kind_comes_from_the_nearest_class_that_has_one():
 
     @gt.describes(Parent)
     class ParentSearchSpace(gt.SearchSpace):
-        plan_order = 7
+        @property
+        def options(self):
+            return {"delay": (7,)}
 
     @gt.describes(Child)
     class ChildClaims(gt.Claims):
         matches_single_process = False
 
-    assert gt.SearchSpace.of(Child()).plan_order == 7
+    assert gt.SearchSpace.of(Child()).options == {"delay": (7,)}
     assert gt.SearchSpace.registered_for(Child) is None
-    assert gt.SearchSpace.of(gt.DDP()).plan_order == 0
+    assert gt.SearchSpace.of(gt.DDP()).options["delay"] == (0, 1)
     assert not gt.Claims.of(Child()).matches_single_process
     assert gt.Claims.of(Parent()).matches_single_process
     assert gt.CostModel.of(Child()).is_analytical

@@ -11,9 +11,8 @@ from typing import Any
 from benchmarks.accuracy.run_tables.columns import RunSettings, split_words
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.core.framework import FrameworkSpec
-from geartrain.planning.predict.memory_remedy import accumulate_until_fit
-from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.simulator.cluster import Cluster, resolve_gpu_name, typical_cluster
+from geartrain.simulator.cluster.what_if import with_cluster_value
 from geartrain.simulator.graph.framework_profiles import (
     load_framework,
     load_framework_for_workload,
@@ -23,6 +22,7 @@ from geartrain.simulator.graph.model_structure import analyze_structure
 from geartrain.simulator.models.hf_builtin_configs import find_builtin_hf_config
 from geartrain.simulator.models.workloads import find_preset, get_workload
 from geartrain.simulator.prediction.analytical import predict
+from geartrain.simulator.prediction.memory_remedy import accumulate_until_fit
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies.model_parallel.parallel import Parallel
 

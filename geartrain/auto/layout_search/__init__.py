@@ -1,1 +1,1 @@
-"""The layout search of `plan` and `auto`, and the base of the papers' searches, such as OSDP and Galvatron."""
+"""The layout search of `auto`, and the base of the papers' searches, such as OSDP and Galvatron."""

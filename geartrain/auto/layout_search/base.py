@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, runtime_checkable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
 from geartrain.auto.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
-from geartrain.auto.layout_search.space import CandidateLayout, divisors
+from geartrain.common.divisors import divisors
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.common.units import format_memory
 from geartrain.core.framework import EAGER, FrameworkSpec
@@ -38,16 +37,11 @@ _MAX_PIPELINE_STAGES = 32
 class LayoutSearch(CostBasedChoice, PrecisionOptions, Strategy):
     """A strategy that resolves to the fastest `Parallel` layout that its search finds within a memory limit.
 
-    `plan` runs the searches of the entry point group "geartrain.searches" after its own search of uniform layouts.
-
     Args:
         memory_limit: bytes of tensors per device; none: what `predict` finds to fit, and not just tightly.
         num_microbatches: micro-batches per step; none: search.
         framework: the training framework whose kernels the search assumes.
     """
-
-    scope: ClassVar[Literal["model", "layers", "placement"]] = "model"
-    """What the search chooses: one sharding for the whole model, one for each layer, or the devices of the ranks."""
 
     on_resize = "parts"
     attach_unsupported_reason = Parallel.attach_unsupported_reason
@@ -60,22 +54,6 @@ class LayoutSearch(CostBasedChoice, PrecisionOptions, Strategy):
     @abstractmethod
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
         """Generate candidate parallel layouts and pass them to `evaluator`, which keeps the fastest that fits."""
-
-    def reason_not_to_apply(self, placement: Placement) -> str | None:
-        """Return why the search cannot improve on a uniform layout on these devices, or None if it may."""
-        return None
-
-    def narrowed(self, uniform: Sequence[CandidateLayout], placement: Placement) -> Sequence[LayoutSearch]:
-        """Return the searches that `plan` runs instead of this one, which would take too long.
-
-        Args:
-            uniform: The best uniform layouts, best first. Empty if none fits in memory.
-        """
-        return [self]
-
-    def improved_layouts(self, uniform: Sequence[CandidateLayout], evaluator: LayoutEvaluator) -> Sequence[Parallel]:
-        """Return variants of the best `uniform` layouts, which `plan` ranks beside the result of the search."""
-        return []
 
     def base_layout(self, **options: Any) -> Parallel:
         """Return a candidate `Parallel` strategy with `options`, and the layout search's dtypes and framework."""
@@ -117,7 +95,7 @@ class LayoutSearch(CostBasedChoice, PrecisionOptions, Strategy):
         raise InsufficientMemoryError(
             f"the smallest layout that {self.name} finds needs {format_memory(required)} per device, "
             f"{format_memory(required - limit)} more than the limit.\n"
-            "  give more workers or a higher memory_limit; `geartrain plan` tries other ways to save memory",
+            "  give more workers or a higher memory_limit; `geartrain predict --strategies auto` tries other layouts",
             required_bytes=required,
             available_bytes=limit,
         )
@@ -161,11 +139,6 @@ class LayoutSearchCostModel(CostModel):
 class ShardingSearch(CheckpointOptions, LayoutSearch):
     """A layout search that chooses how data-parallel workers shard their state, for a given checkpointing mode."""
 
-    def narrowed(self, uniform: Sequence[CandidateLayout], placement: Placement) -> Sequence[LayoutSearch]:
-        if not uniform:
-            return [replace(self, activation_checkpoint="full")]
-        return [replace(self, activation_checkpoint=uniform[0].activation_checkpoint)]
-
 
 @dataclass(frozen=True, kw_only=True)
 class PipelineLayoutSearch(LayoutSearch):
@@ -189,14 +162,6 @@ class PipelineLayoutSearch(LayoutSearch):
         cut_points = [block for block in evaluator.workload.blocks[:-1] if block.has_single_output]
         max_stages = min(len(cut_points) + 1, _MAX_PIPELINE_STAGES)
         return [pp for pp in divisors(evaluator.placement.num_workers) if pp <= max_stages]
-
-
-@runtime_checkable
-class BatchSizeSearch(Protocol):
-    """A layout search whose method includes choosing the batch size. `predict` lets it, unless one is given."""
-
-    def search_batch_size(self, workload: Workload, placement: Placement, compute_model: ComputeModel) -> int:
-        """Return the global batch size with the highest throughput."""
 
 
 def _room_for_tensors(layout: EvaluatedLayout) -> int:

@@ -8,7 +8,8 @@ from functools import cached_property
 
 from geartrain.auto.layout_search.candidate import TIGHT_FIT_PENALTY
 from geartrain.auto.layout_search.request import LayoutRequest
-from geartrain.auto.layout_search.space import CandidateLayout, divisors
+from geartrain.auto.layout_search.space import CandidateLayout
+from geartrain.common.divisors import divisors
 from geartrain.common.errors import ConfigurationError
 from geartrain.simulator.costs.resolution import resolve_parallel
 from geartrain.simulator.graph.bounds import BlockBounds, StepBounds, step_bounds

@@ -1,4 +1,4 @@
-"""Search for the fastest parallel layout that fits in memory. `plan` and `auto` both use it.
+"""Search for the fastest parallel layout that fits in memory.
 
 There are too many layouts to predict them all. The search scans the combinations of tensor and pipeline degrees, then
 improves the best few by changing one option or up to three degrees at a time.
@@ -18,16 +18,16 @@ from itertools import product
 from typing import Any
 
 from geartrain.auto.layout_search.bounds import LayoutBounds
-from geartrain.auto.layout_search.candidate import PlanCandidate, fits_host_memory
+from geartrain.auto.layout_search.candidate import PredictedLayout
 from geartrain.auto.layout_search.predictor import LayoutPredictor
 from geartrain.auto.layout_search.space import (
     CandidateLayout,
     candidate_accumulation_rounds,
-    divisors,
 )
+from geartrain.common.divisors import divisors
 from geartrain.core.layout import schedule_accepts_microbatches
 from geartrain.simulator.graph.model_structure import analyze_structure
-from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.prediction.prediction import Prediction, fits_host_memory
 
 _MAX_PIPELINE_STAGES = 16
 _MAX_CONTEXT_PARALLEL_DEGREE = 32
@@ -78,7 +78,7 @@ class MeshSearch:
         self._predicted = dict[CandidateLayout, Prediction | None]()
         self._tried = dict[CandidateLayout, _LayoutVariants]()
 
-    def run(self, num_meshes: int = 1) -> list[PlanCandidate]:
+    def run(self, num_meshes: int = 1) -> list[PredictedLayout]:
         """Return the best layout found for each of the best `num_meshes` device meshes, best first.
 
         The list is empty if nothing fits.
@@ -89,29 +89,18 @@ class MeshSearch:
         offloaded = (replace(layout, cpu_offload=True) for layout in self._initial_layouts())
         if best is None:
             best = self._search_from(offloaded)
-        elif best.analytical.verdict == "tight":  # offloading may be faster, since it allows larger micro-batches
-            faster = self._find_fastest(offloaded, best.time_per_sample)
+        elif best.prediction.verdict == "tight":  # offloading may be faster, since it allows larger micro-batches
+            faster = self._find_fastest(offloaded, best.prediction.step_time / self._batch)
             if faster is not None:
                 best = self._hill_climb(faster)
         return [] if best is None else [best, *self._best_of_other_meshes(best, num_meshes - 1)]
 
     def predict_lowest_memory_layouts(self) -> Iterator[Prediction]:
-        """Predict each device mesh with the smallest micro-batches and the most activation checkpointing."""
+        """Predict each device mesh with the smallest micro-batches and most checkpointing, also with offloading."""
         for layout in self._lowest_memory_layouts():
-            if prediction := self._predict_layout(layout):
-                yield prediction
-
-    def any_layout_fits(self) -> bool:
-        """Return whether one of those layouts fits with room to spare."""
-        return any(map(self._fits_with_margin, self._lowest_memory_layouts()))
-
-    def fits_at_all(self) -> bool:
-        """Return whether one of those layouts fits, if only tightly or with CPU offloading."""
-        for leanest, cpu_offload in product(self._lowest_memory_layouts(), (True, False)):
-            layout = replace(leanest, cpu_offload=cpu_offload)
-            if self._is_supported(layout) and any(self._shrink_microbatches(self._variants(layout), math.inf)):
-                return True
-        return False
+            for variant in (layout, replace(layout, cpu_offload=True)):
+                if self._is_supported(variant) and (prediction := self._predict_layout(variant)):
+                    yield prediction
 
     def _fits_with_margin(self, layout: CandidateLayout) -> bool:
         bounds = self._predict.bounds(layout)
@@ -135,15 +124,17 @@ class MeshSearch:
             if self._is_supported(leanest):
                 yield leanest
 
-    def _best_of_other_meshes(self, best: PlanCandidate, count: int) -> list[PlanCandidate]:
+    def _best_of_other_meshes(self, best: PredictedLayout, count: int) -> list[PredictedLayout]:
         """Return the best tried layout of each of the `count` next best device meshes that do not outrank `best`."""
-        assert best.layout is not None
         if not count:
             return []
-        by_mesh = dict[Hashable, PlanCandidate]()
+        by_mesh = dict[Hashable, PredictedLayout]()
 
-        def order(candidate: PlanCandidate) -> tuple[float, int, str]:  # the simpler of two equally fast layouts first
-            return candidate.ranking_score, len(str(candidate.strategy)), str(candidate.strategy)
+        def order(
+            candidate: PredictedLayout,
+        ) -> tuple[float, int, str]:  # the simpler of two equally fast layouts first
+            strategy = str(candidate.prediction.spec.strategy)
+            return candidate.ranking_score, len(strategy), strategy
 
         def limit(variants: _LayoutVariants) -> float:
             scores = sorted(candidate.ranking_score for candidate in by_mesh.values())
@@ -199,14 +190,10 @@ class MeshSearch:
             return None
         if self._batch % mesh.dp and (mesh.pp > 1 or not self._space.uneven_batches):
             return None
-        if self._space.microbatch_size and self._batch % (mesh.dp * self._space.microbatch_size):
-            return None
         max_microbatches = _INITIAL_MICROBATCHES_PER_STAGE * mesh.pp if mesh.pp > 1 else 1
         if min(layout.pp, mesh.pp) > 1:  # keep a micro-batch size that was already tuned for a pipeline
             keeping_size = min(self._batch // mesh.dp // layout.microbatch_size, _MAX_MICROBATCHES)
             max_microbatches = max(max_microbatches, keeping_size)
-        if self._space.microbatch_size:
-            (max_microbatches,) = self._microbatch_counts(mesh)
         request = self._predict.request
         suits_optimizer = request.optimizer_allows_tensor_sharding or request.optimizer_gathers_shards
         dp_shard = 1
@@ -221,7 +208,7 @@ class MeshSearch:
             virtual_stages=mesh.virtual_stages if mesh.pp > 1 else 1,
         )
 
-    def _search_from(self, layouts: Iterable[CandidateLayout]) -> PlanCandidate | None:
+    def _search_from(self, layouts: Iterable[CandidateLayout]) -> PredictedLayout | None:
         """Improve the best data-parallel, the best other non-pipelined and the best pipelined of `layouts`."""
         by_kind = dict[tuple[bool, bool], list[CandidateLayout]]()
         for layout in layouts:
@@ -235,11 +222,10 @@ class MeshSearch:
                     best = refined
         return best
 
-    def _hill_climb(self, best: PlanCandidate) -> PlanCandidate:
+    def _hill_climb(self, best: PredictedLayout) -> PredictedLayout:
         """Improve a parallel layout by hill climbing: move to the fastest similar one until none is faster."""
         while True:
             layout = best.layout
-            assert layout is not None
             limit = best.ranking_score / _MIN_SPEEDUP
             neighbors = (*self._neighbors_by_option(layout), *self._neighbors_by_parallel_degree(layout))
             faster = self._find_fastest(neighbors, limit)
@@ -248,13 +234,13 @@ class MeshSearch:
                 return best
             best = faster
 
-    def _find_fastest(self, layouts: Iterable[CandidateLayout], limit: float) -> PlanCandidate | None:
+    def _find_fastest(self, layouts: Iterable[CandidateLayout], limit: float) -> PredictedLayout | None:
         """Choose micro-batches and activation checkpointing for `layouts`, and return the fastest that fits.
 
         Of nearly equally fast ones the first wins. Returns None unless its score is below `limit`.
         """
         all_variants = [variants for layout in layouts for variants in self._variants_by_checkpoint_mode(layout)]
-        found: list[tuple[int, PlanCandidate]] = []
+        found: list[tuple[int, PredictedLayout]] = []
 
         def current_limit(_: _LayoutVariants | None = None) -> float:
             return min([limit, *(candidate.ranking_score * _MIN_SPEEDUP for _, candidate in found)])
@@ -266,7 +252,7 @@ class MeshSearch:
 
     def _predict_most_promising(
         self, all_variants: Sequence[_LayoutVariants], limit: Callable[[_LayoutVariants], float]
-    ) -> Iterator[tuple[int, PlanCandidate]]:
+    ) -> Iterator[tuple[int, PredictedLayout]]:
         """Yield the layouts that fit, each with the index of its variants, in the order of their lower bounds.
 
         Those whose score is not below `limit` may be left out. The caller lowers it as it receives better ones.
@@ -360,7 +346,7 @@ class MeshSearch:
             self._tried[start] = _LayoutVariants(layouts, self._predict.bounds(start))
         return self._tried[start]
 
-    def _shrink_microbatches(self, variants: _LayoutVariants, limit: float) -> Iterator[PlanCandidate]:
+    def _shrink_microbatches(self, variants: _LayoutVariants, limit: float) -> Iterator[PredictedLayout]:
         """Yield the layouts of `variants` that fit in memory, up to the first that has room to spare.
 
         Layouts whose score is not below `limit` may be left out.
@@ -374,14 +360,15 @@ class MeshSearch:
             prediction = self._predict_layout(layout)
             if prediction is None:
                 return
-            if prediction.fits and fits_host_memory(prediction, is_rented=bool(self._predict.request.gpu)):
-                yield PlanCandidate(analytical=prediction, layout=layout)
+            if prediction.fits and self._has_host_memory(prediction):
+                yield PredictedLayout(prediction=prediction, layout=layout)
             if prediction.verdict == "fits":
                 return
 
+    def _has_host_memory(self, prediction: Prediction) -> bool:
+        return not self._predict.request.limits_unknown_host_memory or fits_host_memory(prediction)
+
     def _microbatch_counts(self, layout: CandidateLayout) -> list[int]:
-        if self._space.microbatch_size:
-            return [self._batch // layout.dp // self._space.microbatch_size]
         share = self._space.largest_share
         if share and self._space.microbatches:
             return sorted({math.ceil(share / 2**power) for power in range(share.bit_length() + 1)})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from geartrain.auto.layout_search.bounds import LayoutBounds
@@ -17,33 +16,29 @@ from geartrain.simulator.prediction.simulated_cost import simulate_step_cost
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 
-ProgressFn = Callable[[str], None]
-
 
 class LayoutPredictor:
     """Builds the `Prediction` of each training configuration that a search tries, or records why there is none.
 
     Args:
         request: What is searched.
-        progress: Receives a message before each prediction.
 
     Attributes:
-        costs: The step costs so far, which the layout searches of a plan share.
+        costs: The step costs so far, which further predictions reuse.
         rejected: Rejection reason by candidate.
     """
 
-    def __init__(self, request: LayoutRequest, progress: ProgressFn = lambda message: None) -> None:
+    def __init__(self, request: LayoutRequest) -> None:
         self.request = request
-        self.progress = progress
         self.costs = CostCache(request.workload, simulate_step_cost)
         self.rejected: dict[str, str] = {}
         self._bounds: dict[CandidateLayout, LayoutBounds | None] = {}
 
-    def record_rejection(self, candidate: object, reason: str) -> None:
-        """Record why the planner excludes a training configuration, unless it already has a reason."""
+    def _record_rejection(self, candidate: object, reason: str) -> None:
+        """Record why the search excludes a training configuration, unless it already has a reason."""
         self.rejected.setdefault(str(candidate), reason)
 
-    def gathers_for_update(self, strategy: Strategy, ranks: int) -> bool:
+    def _gathers_for_update(self, strategy: Strategy, ranks: int) -> bool:
         """Return whether the optimizer would gather the shards of `strategy`, which the prediction leaves out."""
         if not self.request.optimizer_gathers_shards:
             return False
@@ -56,7 +51,7 @@ class LayoutPredictor:
     def _suits_optimizer(self, strategy: Strategy, ranks: int) -> bool:
         if self.request.optimizer_allows_tensor_sharding or not _shards_within_tensors(strategy, ranks):
             return True
-        return self.gathers_for_update(strategy, ranks)
+        return self._gathers_for_update(strategy, ranks)
 
     def bounds(self, layout: CandidateLayout) -> LayoutBounds | None:
         """Return lower bounds on the predictions of a layout, or None if it has to be predicted in any case."""
@@ -79,16 +74,15 @@ class LayoutPredictor:
 
     def __call__(self, strategy: Strategy, ranks: int, batch: int) -> Prediction | None:
         """Return the predicted step cost, or None if the configuration is invalid."""
-        self.progress(f"{self.request.cluster.name} with {ranks} worker(s) and {batch} samples: {strategy}")
         try:
             if not self._suits_optimizer(strategy, ranks):
-                self.record_rejection(
+                self._record_rejection(
                     strategy, f"it splits tensors, which {self.request.workload.recipe.optimizer} updates whole"
                 )
                 return None
             return predict(self.request.run_spec(strategy, ranks, batch).with_explicit_stages(), self.costs)
         except ConfigurationError as error:
-            self.record_rejection(strategy, str(error).splitlines()[0])
+            self._record_rejection(strategy, str(error).splitlines()[0])
             return None
 
 

@@ -25,9 +25,8 @@ class LayoutRequest:
         compute_model: Estimates device compute times.
         framework: Training framework whose kernels are assumed; None means geartrain's eager PyTorch.
         layout_space: The parallel layouts to choose from.
-        prunes: False predicts every layout that the search tries, and runs the per-layer searches even where they
-            are not expected to win. That is for tests and benchmarks.
-        gpu: The device preset, if `cluster` is a typical cluster of rented GPUs.
+        prunes: False predicts every layout that the search tries. Tests compare the results of both.
+        limits_unknown_host_memory: Whether offloading must fit in a typical host if the cluster states no host memory.
     """
 
     workload: Workload
@@ -36,7 +35,7 @@ class LayoutRequest:
     framework: FrameworkSpec | None = None
     layout_space: LayoutSearchSpace = field(default_factory=LayoutSearchSpace)
     prunes: bool = True
-    gpu: str | None = None
+    limits_unknown_host_memory: bool = True
 
     @property
     def framework_profile(self) -> FrameworkProfile:

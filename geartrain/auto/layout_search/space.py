@@ -1,14 +1,13 @@
-"""The parallel layouts that the planner can choose from, and the subset that a training framework supports."""
+"""The parallel layouts that a search can choose from, and the subset that a training framework supports."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
-from geartrain.common.errors import StrategyError
+from geartrain.common.divisors import divisors
 from geartrain.core.layout import ActivationCheckpoint, PipelineScheduleName
 from geartrain.core.strategy import Strategy
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -160,9 +159,7 @@ class LayoutSearchSpace:
         shards_state: Whether data-parallel ranks may shard the training state.
         dp_shard: The only number of ranks over which they may shard it, if any.
         microbatches: Whether a rank's batch may be split into micro-batches, which pipelines need.
-        microbatch_size: The only size that micro-batches may have, if any.
         largest_share: The most samples of a rank, if ranks with fewer may run fewer micro-batches.
-        per_layer_plans: Whether a layout may refer to the workload's modules by name.
         supports: Returns whether the framework accepts a combination of these options.
     """
 
@@ -174,9 +171,7 @@ class LayoutSearchSpace:
     shards_state: bool = True
     dp_shard: int | None = None
     microbatches: bool = True
-    microbatch_size: int | None = None
     largest_share: int | None = None
-    per_layer_plans: bool = True
     supports: Callable[[CandidateLayout], bool] = lambda layout: True
 
 
@@ -217,20 +212,7 @@ LAYOUTS_BY_FRAMEWORK: Mapping[str, LayoutSearchSpace] = {
         supports=lambda layout: not layout.cpu_offload and layout.pipeline_rounds == 1,
     ),
 }
-"""The layouts that the planner searches for each framework profile. Other profiles get all layouts."""
-
-
-def list_hybrid_sharding_variants(strategy: Strategy, ranks: int, devices_per_node: int) -> Iterator[Parallel]:
-    """Yield hybrid configurations that shard the model within groups of ranks and run `strategy` between groups.
-
-    They come in order of increasing group size. Yields nothing if `strategy` does not support sharded parameters.
-    """
-    largest = ranks // 2  # `strategy` needs at least two replicas
-    smallest = max(2, min(devices_per_node, largest))
-    for dp_shard in divisors(ranks, largest):
-        if dp_shard >= smallest:
-            with suppress(StrategyError):
-                yield Parallel(dp_shard=dp_shard, replicate=strategy)
+"""The layouts that are searched for each framework profile. Other profiles get all layouts."""
 
 
 def candidate_accumulation_rounds(num_microbatches: int, stages: int) -> list[int]:
@@ -239,11 +221,3 @@ def candidate_accumulation_rounds(num_microbatches: int, stages: int) -> list[in
         return []
     per_stage = num_microbatches // stages
     return [rounds for rounds in divisors(per_stage)[1:] if per_stage // rounds <= _MAX_ROUND_MICROBATCHES_PER_STAGE]
-
-
-def divisors(number: int, limit: int | None = None) -> list[int]:
-    """Return the divisors of `number` up to `limit`, in increasing order."""
-    largest = number if limit is None else min(number, limit)
-    small = [divisor for divisor in range(1, math.isqrt(number) + 1) if number % divisor == 0]
-    large = [number // divisor for divisor in reversed(small) if divisor * divisor != number]
-    return [divisor for divisor in small + large if divisor <= largest]

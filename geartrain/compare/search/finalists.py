@@ -83,7 +83,7 @@ def find_finalists(
     if adds_layouts:
         for workers in exact.worker_counts:
             for batch in dict.fromkeys(batches):
-                layouts += predict.registered_layouts(workers, batch)
+                layouts += predict.searched_layouts(workers, batch)
     layout = exact.best_layout(layouts, predict, batches)
     # A planner may leave all workers but one idle, and would then tie with one worker under another name.
     if layout is not None and not MIN_GAIN * layout.seconds < min(ddp.seconds, one_worker.seconds):

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import itertools
 import math
-import pkgutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from geartrain.auto.layout_search.fastest import fastest_layouts
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.parts import part_entry_points
 from geartrain.compare.search.candidate import Candidate
 from geartrain.compare.search_space import OptionValues, SearchSpace
 from geartrain.core.options.fields import changed_options
@@ -22,6 +21,8 @@ from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.strategies.data_parallel.single import Single
+
+_NUM_MESHES = 2
 
 _MAX_VARIANTS = 500
 """A larger search space is sampled at even intervals, since every combination costs a prediction for each batch."""
@@ -190,11 +191,9 @@ class StepPredictor:
                     best = variant
         return best
 
-    def registered_layouts(self, workers: int, batch: int) -> list[Family]:
-        """Return the exact layouts that the parts of geartrain propose for this job."""
+    def searched_layouts(self, workers: int, batch: int) -> list[Family]:
+        """Return the exact layouts that the layout search proposes for this job."""
         if self._spec is None:
             return []
-        layouts = []
-        for reference in part_entry_points("geartrain.candidates").values():
-            layouts += pkgutil.resolve_name(reference)(replace(self._spec, ranks=workers, batch=batch))
-        return [Family.of(layout, {}, is_required=False) for layout in layouts]
+        spec = replace(self._spec, ranks=workers, batch=batch, strategy=Single(), framework=None)
+        return [Family.of(layout, {}, is_required=False) for layout in fastest_layouts(spec, _NUM_MESHES)]

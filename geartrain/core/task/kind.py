@@ -16,7 +16,7 @@ class TaskKind:
         example: How to get one, like "packages-graph or a geartrain.GraphTask".
         strategies: The strategies that `compare` runs by default. The first is the default of `train` and `check`.
         exclusive: Whether general strategies other than `single` are rejected, because a step is not a dense
-            computation on independent samples. Such a task is not traced, so `predict` and `plan` reject it too.
+            computation on independent samples. Such a task is not traced, so `predict` rejects it too.
     """
 
     description: str

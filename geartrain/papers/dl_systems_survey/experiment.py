@@ -20,7 +20,6 @@ from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.tuning import Timed, step_time
-from geartrain.planning.predict.what_if import get_cluster_value
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.device import Device
@@ -118,8 +117,9 @@ def _compare_with_usual_ways(lab: Lab, gpus: int, sharp_seconds: float, queue_se
     stand_in = task_workload(_stand_in_task())
 
     def fsdp_step_time(job: FullSizeJob) -> float:
-        bandwidth = get_cluster_value(resolve_cluster(job.cluster), "intra_node.bandwidth")
-        return step_time(replace(job, cluster=_slowed_machine(bandwidth)), SHARDED)
+        link = resolve_cluster(job.cluster).topology.intra_node
+        assert link is not None, "the machine has several GPUs"
+        return step_time(replace(job, cluster=_slowed_machine(link.bandwidth)), SHARDED)
 
     sharp = Timed("SHARP", lambda job: sharp_seconds / (NUM_MODELS * STEPS))
     baselines = [

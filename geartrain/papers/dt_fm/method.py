@@ -14,9 +14,7 @@ from geartrain.auto.layout_search.evaluator import (
     fit_with_fewest_microbatches,
     fit_with_gradient_accumulation,
 )
-from geartrain.auto.layout_search.space import CandidateLayout
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.layout import schedule_accepts_microbatches
 from geartrain.core.strategy import Paper
 from geartrain.papers.dt_fm.genetic_search import (
@@ -27,14 +25,11 @@ from geartrain.papers.dt_fm.placement_cost import (
     StagePlacementCost,
     pairwise_latency_and_bandwidth,
 )
-from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.partitioned_model import partition_workload
-from geartrain.simulator.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
 
-_MAX_PLACED_LAYOUTS = 2
 _MICROBATCHES_PER_STAGE = 8
 """More micro-batches per stage hardly shorten the pipeline bubble, so they are tried only to save memory."""
 
@@ -76,7 +71,6 @@ class DTFM(PipelineLayoutSearch):
         venue="NeurIPS 2022, arXiv 2206.01288",
         section="cost model and scheduling algorithm",
     )
-    scope = "placement"
 
     schedule: Literal["1f1b", "gpipe", "zero_bubble"] | None = None
     trials: int = 100
@@ -173,33 +167,6 @@ class DTFM(PipelineLayoutSearch):
             if order != given_order and order not in orders:
                 orders.append(order)
         return orders
-
-    def reason_not_to_apply(self, placement: Placement) -> str | None:
-        if placement.homogeneous or placement.num_nodes == 1:
-            return "all links are alike"
-        return None
-
-    def narrowed(self, uniform: Sequence[CandidateLayout], placement: Placement) -> Sequence[DTFM]:
-        """On a regular cluster, keep to the deepest pipeline of the three best uniform layouts."""
-        if not uniform or is_heterogeneous_cluster(placement.cluster):
-            return [self]
-        return [replace(self, pp=max(layout.pp for layout in uniform[:3]))]
-
-    def improved_layouts(self, uniform: Sequence[CandidateLayout], evaluator: LayoutEvaluator) -> Sequence[Parallel]:
-        """Return the best uniform pipelines with their ranks placed by the search."""
-        pipelines = [layout.to_parallel_strategy() for layout in uniform if layout.pp > 1]
-        placed = []
-        for pipeline in pipelines[:_MAX_PLACED_LAYOUTS]:
-            for order in self.search_device_placements(pipeline, evaluator):
-                placed.append(replace(pipeline, rank_order=order))
-        return placed
-
-
-@describes(DTFM)
-class DTFMSearchSpace(SearchSpace):
-    """What the searches try for `dt_fm`."""
-
-    plan_order = 4
 
 
 @describes(DTFM)

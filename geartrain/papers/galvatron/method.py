@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.auto.layout_search.base import PipelineLayoutSearch
 from geartrain.auto.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
-from geartrain.auto.layout_search.space import CandidateLayout
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.layout import schedule_accepts_microbatches
 from geartrain.core.strategy import Paper
 from geartrain.papers.galvatron.layer_costs import LayerCostModel
 from geartrain.papers.galvatron.per_layer_search import PerLayerSearch
-from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 
@@ -58,7 +55,6 @@ class Galvatron(PipelineLayoutSearch):
         venue="PVLDB 16(3), arXiv 2211.13878",
         section="abstract and code",
     )
-    scope = "layers"
 
     schedule: Literal["1f1b", "gpipe", "zero_bubble"] = "1f1b"
     extended: bool = True
@@ -98,23 +94,6 @@ class Galvatron(PipelineLayoutSearch):
             if num_fitting == _MAX_COUNTS_PER_DEGREE:
                 break
         return searches
-
-    def narrowed(self, uniform: Sequence[CandidateLayout], placement: Placement) -> Sequence[Galvatron]:
-        """Keep to the pipeline degrees of the three best uniform layouts, each with its best schedule."""
-        if not uniform:
-            return [self]
-        schedules = {layout.pp: layout.schedule for layout in reversed(uniform[:3])}
-        return [
-            replace(self, pp=pp, schedule="1f1b" if schedule == "interleaved" else schedule)
-            for pp, schedule in schedules.items()
-        ]
-
-
-@describes(Galvatron)
-class GalvatronSearchSpace(SearchSpace):
-    """What the searches try for `galvatron`."""
-
-    plan_order = 3
 
 
 @describes(Galvatron)

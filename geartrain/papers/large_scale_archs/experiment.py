@@ -9,8 +9,8 @@ from geartrain.papers.shared.conv_algorithms import applicable_algorithms, iter_
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
+from geartrain.papers.shared.scaling_bounds import amdahl_efficiency, min_parameter_servers
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.planning.scaling_bounds import amdahl_efficiency, min_parameter_servers
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.cluster.device import Device
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE

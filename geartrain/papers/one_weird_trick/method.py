@@ -28,7 +28,6 @@ from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.cost import layout_cost
 from geartrain.simulator.graph.sharded_classifier import (
     classifier_linear_names,
-    has_parameter_heavy_head,
     with_global_batch,
 )
 from geartrain.simulator.models.workload_cache import cached_task_workload
@@ -192,11 +191,7 @@ class OneWeirdTrickCostModel(CostModel):
 class OneWeirdTrickSearchSpace(SearchSpace):
     """What the searches try for `one_weird_trick`."""
 
-    strategy: OneWeirdTrick
     options = {"exchange": ("gather", "interleave")}
-
-    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
-        return [self.strategy] if has_parameter_heavy_head(workload) else []
 
 
 @describes(OneWeirdTrick)

@@ -10,7 +10,6 @@ from geartrain.auto.layout_search.base import ShardingSearch
 from geartrain.auto.layout_search.evaluator import LayoutEvaluator, with_microbatches
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import Count
 from geartrain.core.splits import candidate_batch_sizes
 from geartrain.core.strategy import Paper
@@ -58,7 +57,6 @@ class OSDP(ShardingSearch):
         venue="IJCAI 2023, arXiv 2209.13258",
         section="abstract and code",
     )
-    scope = "layers"
 
     weight_slices: Count | None = None
 
@@ -98,13 +96,6 @@ class OSDP(ShardingSearch):
                 best_batch = batch
                 best_throughput = throughput
         return best_batch
-
-
-@describes(OSDP)
-class OSDPSearchSpace(SearchSpace):
-    """What the searches try for `osdp`."""
-
-    plan_order = 1
 
 
 @describes(OSDP)

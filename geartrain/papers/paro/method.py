@@ -11,10 +11,8 @@ from geartrain.auto.layout_search.base import ShardingSearch
 from geartrain.auto.layout_search.evaluator import LayoutEvaluator, fit_with_fewest_microbatches
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import Count
 from geartrain.core.strategy import Paper, Roles
-from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
@@ -101,18 +99,6 @@ class PaRO(ShardingSearch):
             if fitting:
                 for chunks in candidates[1:]:
                     evaluator.evaluate(replace(fitting, two_level_chunks=chunks))
-
-    def reason_not_to_apply(self, placement: Placement) -> str | None:
-        if 1 < placement.num_nodes < placement.num_workers:
-            return None
-        return "it needs several multi-device nodes"
-
-
-@describes(PaRO)
-class PaROSearchSpace(SearchSpace):
-    """What the searches try for `paro`."""
-
-    plan_order = 2
 
 
 @describes(PaRO)

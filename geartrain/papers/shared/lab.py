@@ -26,7 +26,6 @@ from geartrain.core.splits import even_split_size
 from geartrain.papers.shared.fingerprint import option_values, run_values, shorten, strategy_fingerprint, task_values
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.papers.shared.setups import with_state_on_device
-from geartrain.planning.types import PlanRequest
 from geartrain.simulator.cluster import Cluster, Placement
 from geartrain.simulator.cluster.overrides import NodeOverride
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
@@ -80,18 +79,6 @@ class FullSizeJob:
     def placement(self) -> Placement:
         """Return where the workers are."""
         return Placement(resolve_cluster(self.cluster), self.workers)
-
-    def plan_request(self) -> PlanRequest:
-        """Return this job as the planner takes it."""
-        spec = self.spec("ddp")
-        return PlanRequest(
-            workload=spec.workload,
-            cluster=spec.cluster,
-            ranks=self.workers,
-            batch=self.batch,
-            compute_model=self.compute,
-            num_simulated=0,
-        )
 
     def alone(self) -> FullSizeJob:
         """Return the job of one of the workers."""

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
-from geartrain.planning.predict.what_if import with_scaled_links
 from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.cluster import Cluster, Placement
 from geartrain.simulator.cluster.spec import Matrix
+from geartrain.simulator.cluster.what_if import with_scaled_links
 
 QuantityName = Literal["bandwidth", "latency"]
 

@@ -1,23 +1,23 @@
-"""Tunes the options of an exact strategy with the planner's search, and times a step."""
+"""Tunes the options of an exact strategy for a full-size job, and times a step."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from geartrain.auto.layout_search.base import LayoutSearch
+from geartrain.auto.layout_search.predictor import LayoutPredictor
+from geartrain.auto.layout_search.request import LayoutRequest
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.core.options.formatting import format_options
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import split_name_and_options, with_options
 from geartrain.core.task.definition import Task
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainingJob
-from geartrain.planning.predictor import Predictor
-from geartrain.planning.search import search, tune_strategy_options
+from geartrain.papers.shared.option_search import tune_strategy_options
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
-from geartrain.strategies import parse
 from geartrain.trainer.run.arguments import StrategyLike, resolve_strategy
 
 
@@ -45,33 +45,18 @@ def timed_by_training(lab: Lab, task: Task, strategy: str, steps: int) -> Timed:
     return Timed(strategy, train)
 
 
-class _RestrictedPredictor(Predictor):
+class _RestrictedPredictor(LayoutPredictor):
     """Keeps a search among the allowed strategies. Filtering its results would lose their best allowed options."""
 
     def __init__(self, job: FullSizeJob, is_allowed: Callable[[Strategy], bool]) -> None:
-        super().__init__(replace(job.plan_request(), num_alternatives=0))
+        spec = job.spec("ddp")
+        super().__init__(LayoutRequest(workload=spec.workload, cluster=spec.cluster, compute_model=job.compute))
         self._is_allowed = is_allowed
 
     def __call__(self, strategy: Strategy, ranks: int, batch: int) -> Prediction | None:
         if strategy.name == "spp":  # idle workers are fewer workers
             strategy = with_options(strategy, {"allow_idle": "false"})
         return super().__call__(strategy, ranks, batch) if self._is_allowed(strategy) else None
-
-
-def best_exact(job: FullSizeJob) -> Timeable:
-    """Return the exact strategy with the shortest predicted step on the job's workers, without further machines."""
-
-    def is_allowed(strategy: Strategy) -> bool:
-        return all(service.where == "colocated" for service in strategy.roles(job.workers).services)
-
-    predictor = _RestrictedPredictor(job, is_allowed)
-    found = search(predictor, job.workers, [])
-    # The planner starts from dedicated servers, and would not get here by changing one option at a time.
-    servers = parse(f"parameter_server:servers={job.workers},placement=colocated")
-    colocated = tune_strategy_options(predictor, servers, job.workers, job.batch)
-    if colocated is not None and job.workers > 1:
-        found.append(colocated)
-    return min(found, key=lambda candidate: candidate.step_time).strategy if found else "ddp"
 
 
 def tune(job: FullSizeJob, method: Timeable) -> Timeable:
@@ -89,7 +74,7 @@ def tune(job: FullSizeJob, method: Timeable) -> Timeable:
         return all(options.get(option, "none") == fixed[option] for option in named)
 
     best = tune_strategy_options(_RestrictedPredictor(job, is_allowed), start, job.workers, job.batch)
-    return start if best is None else best.strategy
+    return start if best is None else best.spec.strategy
 
 
 def step_time(job: FullSizeJob, method: Timeable) -> float:

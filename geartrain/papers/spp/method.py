@@ -34,7 +34,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Equivalence
 from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import Count
-from geartrain.core.strategy import Paper, Roles, Strategy
+from geartrain.core.strategy import Paper, Roles
 from geartrain.core.strategy_api import Context, Task, Worker
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.list_scheduling import (
@@ -70,8 +70,6 @@ from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
 SPPSchedule = Literal["list", "gpipe", "1f1b"]
 DeviceOrder = Literal["min_cut", "given"]
 
-_MAX_WORKERS_IN_PLAN = 16
-"""With more workers, the search for stages would make `plan` take minutes."""
 
 _MAX_BOUNDARY_SHIFT = 3  # blocks
 _SEARCHED_MICROBATCH_COUNTS = (1, 2, 4, 8, 16, 32)
@@ -394,17 +392,10 @@ class SPPCostModel(CostModel):
 class SPPSearchSpace(SearchSpace):
     """What the searches try for `spp`."""
 
-    strategy: SPP
-    plan_order = 1  # it often finds the stages of a simpler strategy, such as stanza, which should win the tie
     options = {
         "pp": (2, 4, 8),
         "schedule": ("list", "1f1b", "gpipe"),
     }
-
-    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
-        if num_workers > _MAX_WORKERS_IN_PLAN:
-            return []
-        return [replace(self.strategy, pp=2, schedule="1f1b")]
 
 
 @describes(SPP)

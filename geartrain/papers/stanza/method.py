@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -10,7 +9,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Equivalence
 from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import Count
-from geartrain.core.strategy import Paper, Roles, Strategy
+from geartrain.core.strategy import Paper, Roles
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.papers.shared.uneven_pipeline.stage_plan import PipelineChunkPlacement, StageAssignment, StagePlan
 from geartrain.papers.shared.uneven_pipeline.strategy import UnevenPipelineClaims, UnevenPipelineStrategy
@@ -19,7 +18,6 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
-from geartrain.simulator.graph.sharded_classifier import classifier_linear_names
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, parse_schedule
@@ -168,13 +166,7 @@ class StanzaCostModel(CostModel):
 class StanzaSearchSpace(SearchSpace):
     """What the searches try for `stanza`."""
 
-    strategy: Stanza
     options = {"dense_workers": (1, 2, 3, 4, 8, 16, 32), "num_microbatches": (1, 2, 4, 8)}
-
-    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
-        if not classifier_linear_names(workload):
-            return []
-        return [replace(self.strategy, dense_workers=1)]
 
 
 @describes(Stanza)

@@ -23,7 +23,6 @@ from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.model_parallel.parallel import Parallel
 
 if TYPE_CHECKING:
     from geartrain.core.strategy_api import Context, Task, Worker
@@ -192,16 +191,7 @@ class TableWiseCostModel(CostModel):
 class TableWiseSearchSpace(SearchSpace):
     """What the searches try for `table_wise`."""
 
-    strategy: TableWise
     options = {"sharder": ("size", "lookup", "round_robin")}
-
-    def starts(self, workload: Workload, num_workers: int) -> Sequence[Strategy]:
-        """Shard the workload's embedding tables, if it has any, by table and by row."""
-        if not embedding_table_specs(workload):
-            return []
-        if workload.sparse_gradient_modules:  # sharding by row would count them as dense
-            return [self.strategy]
-        return [self.strategy, Parallel(dp_shard=num_workers, ep=num_workers)]
 
 
 @describes(TableWise)

@@ -69,7 +69,6 @@ Flops = Annotated[
     float, BeforeValidator(_quantity_parser("flops", "a device that never finishes")), _quantity_serializer("flops")
 ]
 Watts = Annotated[float, BeforeValidator(_quantity_parser("power")), _quantity_serializer("power")]
-Price = Annotated[float, BeforeValidator(_quantity_parser("price")), _quantity_serializer("price")]
 ArrivalRate = Annotated[
     float, BeforeValidator(_quantity_parser("arrivals", "no data")), _quantity_serializer("arrivals")
 ]

@@ -1,4 +1,4 @@
-"""Builds the cluster that one typically rents for a GPU model and count."""
+"""Builds the typical cluster for a GPU model and count."""
 
 from __future__ import annotations
 

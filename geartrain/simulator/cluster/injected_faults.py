@@ -162,9 +162,6 @@ class RecoveryTimes(FrozenSpec):
 
     Args:
         detect: Seconds until the other ranks notice. The default of 15 s is torchrun's: three heartbeats of 5 s.
-        restart: Seconds to start a job, covering processes, groups, data and state. `plan` adds it to the rental time.
-            The default is an assumption.
     """
 
     detect: DurationSeconds = 15.0
-    restart: DurationSeconds = 60.0

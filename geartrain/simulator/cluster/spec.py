@@ -43,7 +43,6 @@ from geartrain.simulator.cluster.fields import (
     NonEmptyStr,
     PacketHeaderBytes,
     PositiveCount,
-    Price,
     SizeInBytes,
     Watts,
     validate_not_empty,
@@ -98,7 +97,6 @@ class NodeGroup(FrozenSpec):
         host: CPUs and host memory. See `geartrain.simulator.compute.host_work` for the defaults.
         device, devices_per_node: Devices of each node. A string names a preset ("h100-sxm5") or a TOML file.
         power: Power draw of a node without its devices. If omitted, step energy counts devices only.
-        price: Price of a node with its devices, e.g. "32.77 USD/h", if known.
     """
 
     name: IdentifierStr = "node"
@@ -107,7 +105,6 @@ class NodeGroup(FrozenSpec):
     devices_per_node: PositiveCount = 1
     host: Host | None = None
     power: Watts | None = None
-    price: Price | None = None
 
 
 class Transport(FrozenSpec):

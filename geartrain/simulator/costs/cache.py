@@ -1,4 +1,4 @@
-"""The cache of step costs that the planner and the layout searches share."""
+"""The cache of step costs that predictions and the layout searches share."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from geartrain.simulator.workload.spec import Workload
 class CostModel(StrategyDescription):
     """Predicts the cost of a strategy's step. Look it up with `CostModel.of(strategy)`; register one with `describes`.
 
-    A cost model is optional. Without `step_cost`, `plan` and `predict` simulate a few steps, which is slower.
+    A cost model is optional. Without `step_cost`, `predict` simulates a few steps, which is slower.
 
     Attributes:
         includes_accumulation: Whether `step_cost` accounts for gradient accumulation. If not, such runs are simulated.

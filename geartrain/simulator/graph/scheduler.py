@@ -193,28 +193,6 @@ def blocking_seconds(graph: Subgraph, stage: int, timer: OpTimeEstimator, networ
     return seconds
 
 
-class StageTimelineSpan(NamedTuple):
-    """An interval on a pipeline stage's predicted timeline, in seconds from the start of the training step.
-
-    `kind` is "compute", "exposed" (blocked by a collective), "wait" (for another stage) or "in_flight".
-    """
-
-    kind: str
-    name: str
-    start: float
-    end: float
-
-
-def simulate_step_timeline(
-    graphs: Sequence[Subgraph], timers: Sequence[OpTimeEstimator], network: MeshCommCostModel
-) -> list[list[StageTimelineSpan]]:
-    """Schedule a step like `simulate_step_time`, and return the activities of each pipeline stage."""
-    posted = dict[Hashable, float]()
-    stages = [_TimelineRecordingSimulator(stage, timer, network, posted) for stage, timer in enumerate(timers)]
-    _simulate_all_stages(stages, graphs, posted)
-    return [stage.spans for stage in stages]
-
-
 def _simulate_all_stages(
     stages: Sequence[_PipelineStageSimulator], graphs: Sequence[Subgraph], posted: dict[Hashable, float]
 ) -> float:
@@ -293,7 +271,7 @@ class _PipelineStageSimulator:
 
     def run(self, graph: Subgraph) -> Iterator[bool]:
         """Advance the clocks through a step's operations, yielding True whenever another stage must go first."""
-        for node in self._iter_operations(graph):
+        for node in self._flatten_subgraph(graph):
             if type(node) is StreamBusyTime:
                 host, device, seconds_if_device_idle, intra_node, network = node
                 end = self.now + device
@@ -340,9 +318,6 @@ class _PipelineStageSimulator:
             if isinstance(call, MeshCollective) and not call.stages:
                 communication += count * self._comm_time(call, self._stage).seconds
         return StreamWork(self._timer(graph).device, blocking, communication, by_stream)
-
-    def _iter_operations(self, graph: Subgraph) -> Iterator[_StreamOperation]:
-        return iter(self._flatten_subgraph(graph))
 
     def _start_collective(self, node: AsyncCollective) -> None:
         time = self._comm_time(node.collective, self._stage)
@@ -493,40 +468,3 @@ def _repeat_program(program: list[_StreamOperation], count: int) -> list[_Stream
         return [program[0].repeat(count)]
     joined = [*program[1:-1], program[-1].concatenate(program[0])]
     return program[:1] + joined * (count - 1) + program[1:]
-
-
-class _TimelineRecordingSimulator(_PipelineStageSimulator):
-    """A pipeline stage's clock that also records, in `spans`, what the stage does at which time."""
-
-    def _iter_operations(self, graph: Subgraph) -> Iterator[_StreamOperation]:
-        self.spans: list[StageTimelineSpan] = []
-        in_flight = []
-        for node in super()._iter_operations(graph):
-            start = self.now
-            awaits_stage = isinstance(node, WaitEvent) and node.event in self._receives
-            yield node  # resumes once the clock has run it
-            if isinstance(node, AsyncCollective):
-                name = f"{node.collective.kind} over {'+'.join(node.collective.axes)}"
-                seconds = self._comm_time(node.collective, self._stage).seconds
-                in_flight.append(self._in_flight_span(name, node.event, seconds))
-            elif isinstance(node, AsyncHostOp):
-                in_flight.append(self._in_flight_span(node.stream, node.event, self._timer(node.op).device))
-            elif isinstance(node, StreamBusyTime):
-                self._record_timeline_span("compute", "kernels", start)
-            elif awaits_stage or isinstance(node, MeshCollective):
-                self._record_timeline_span("wait", "waiting for another stage", start)
-            else:
-                self._record_timeline_span("exposed", "waiting for a transfer", start)
-        self.spans += in_flight
-
-    def _in_flight_span(self, name: str, event: Hashable, seconds: float) -> StageTimelineSpan:
-        end = self._events[event]
-        return StageTimelineSpan("in_flight", name, end - seconds, end)
-
-    def _record_timeline_span(self, kind: str, name: str, start: float) -> None:
-        """Record an activity that lasted from `start` until now, merged with the previous one if of the same kind."""
-        if self.now <= start:
-            return
-        if self.spans and self.spans[-1].kind == kind:
-            start = self.spans.pop().start
-        self.spans.append(StageTimelineSpan(kind, name, start, self.now))

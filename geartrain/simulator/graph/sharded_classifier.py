@@ -35,13 +35,6 @@ def classifier_linear_names(workload: Workload) -> tuple[str, ...]:
     return tuple(names)
 
 
-def has_parameter_heavy_head(workload: Workload) -> bool:
-    """Return whether a model's final linear layers hold most, but not all, of its parameters, as in AlexNet."""
-    head = ShardedHead(layers=classifier_linear_names(workload))
-    numel = sum(parameter.numel for parameter in workload.parameters if head.owns_parameter(parameter.name))
-    return workload.num_parameters / 2 < numel < workload.num_parameters
-
-
 def separate_classifier_head_costs(workload: Workload, head: ShardedHead) -> tuple[Workload, tuple[Layer, ...]]:
     """Return the model's costs with those of the classifier head and later layers zeroed, and the original layers."""
     start = [layer.name for layer in workload.layers].index(head.layers[0])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -10,13 +11,20 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.core.task.meta_model import SkipInitMode
+from geartrain.simulator.capture.trace_errors import explain_trace_errors
 from geartrain.simulator.models.hf_download import import_library
 from geartrain.simulator.models.hf_gpu_kernels import (
     unchunked_expert_sums,
     use_expert_and_mamba_kernels,
     use_flash_attention,
 )
-from geartrain.simulator.models.tracing.model_preset import ModelPreset, example_tokens, language_model_loss
+from geartrain.simulator.models.tracing.model_preset import (
+    ModelPreset,
+    check_seq_len,
+    example_tokens,
+    language_model_loss,
+)
 from geartrain.simulator.models.tracing.traceable_model import adamw
 from geartrain.tasks.hf_config_file import block_hf_hub_requests, build_transformers_config
 
@@ -24,7 +32,7 @@ MAX_DEFAULT_SEQ_LEN = 8192
 """Cap on the default sequence length, since models are rarely trained at their full context length."""
 
 _CONTEXT_LENGTH_KEYS = ("max_position_embeddings", "n_positions", "max_seq_len", "seq_length")
-_POSITION_TABLE_KEYS = {"gpt2": "n_positions", "bert": "max_position_embeddings"}  # longer sequences extend these
+_POSITION_OFFSET = 2  # OPT and BART skip the first rows of their tables
 _SEQ_LEN_WITHOUT_CONTEXT_LIMIT = 512  # as T5 was trained
 
 _TRANSCRIPT_TOKENS = 128  # 30 seconds of speech have about 75 words
@@ -67,11 +75,11 @@ def language_model_preset(values: Mapping[str, Any], source: str, seq_len: int |
 
     def model(seq_len: int = 0, attention: str = "auto", fused_layers: bool = False, **overrides: int) -> nn.Module:
         config = _override_config(values, {keys.get(option, option): value for option, value in overrides.items()})
-        positions = _POSITION_TABLE_KEYS.get(values["model_type"], "")
-        if positions in config:
-            config[positions] = max(config[positions], seq_len)
         changed = "".join(f", {option}={value}" for option, value in overrides.items() if value != options.get(option))
-        return _build_model(config, f"the model ({source}{changed})", attention, fused_layers)
+        module = _build_model(config, f"the model ({source}{changed})", attention, fused_layers)
+        if seq_len:
+            check_seq_len(seq_len, _num_positions(module), "see its config.json")
+        return module
 
     return ModelPreset(
         model=model,
@@ -121,7 +129,10 @@ def auto_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset:
         del options["seq_len"]
         options.setdefault("image_size", 224)
         return replace(preset, example_input=_example_image, options=options, repeat_blocks=False)
-    options["seq_len"] = _default_seq_len(config)
+    options["seq_len"] = min(_context_length(config) or _SEQ_LEN_WITHOUT_CONTEXT_LIMIT, MAX_DEFAULT_SEQ_LEN)
+    if type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING:  # some have fewer positions than they state
+        with explain_trace_errors(source), torch.device("meta"), SkipInitMode():
+            options["seq_len"] = min(options["seq_len"], _num_positions(preset.model()) or MAX_DEFAULT_SEQ_LEN)
     return replace(preset, options=options, repeat_blocks=not config.is_encoder_decoder)
 
 
@@ -184,12 +195,37 @@ def _paired_input_preset(
     return replace(preset, model=model, example_input=example, options=options, repeat_blocks=False)
 
 
-def _default_seq_len(config: Any) -> int:
+def _context_length(config: Any) -> int | None:
     for key in _CONTEXT_LENGTH_KEYS:
         context_length: int | None = getattr(config, key, None)
         if context_length and context_length > 0:  # -1 means no limit
-            return min(context_length, MAX_DEFAULT_SEQ_LEN)
-    return _SEQ_LEN_WITHOUT_CONTEXT_LIMIT
+            return context_length
+    return None
+
+
+def _num_positions(wrapper: Any) -> int | None:
+    """Return the most tokens that the model's table of positions covers, or None if it has none.
+
+    Meta tensors check no indices, so a longer sequence would be traced although it cannot run. Rotary and relative
+    positions need no table, and work beyond the configured length.
+    """
+    model = wrapper.model
+    length = _context_length(model.config.get_text_config())
+    if length is None:
+        return None
+    token_table = None
+    with suppress(NotImplementedError, AttributeError):
+        token_table = model.get_input_embeddings().weight
+    for module in model.modules():
+        if not isinstance(module, nn.Embedding) or module.weight is token_table:
+            continue
+        if module.num_embeddings == length and module.padding_idx is not None:
+            return length - module.padding_idx - 1  # RoBERTa's positions start after that of padding
+        if module.num_embeddings in (length, length + _POSITION_OFFSET):
+            return length
+    if any(buffer.dim() > 1 and length in buffer.shape for buffer in model.buffers()):  # sinusoids or a causal mask
+        return length
+    return None
 
 
 def _example_image(image_size: int, num_channels: int = 3, **unused_options: Any) -> Tensor:

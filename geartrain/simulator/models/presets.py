@@ -15,6 +15,7 @@ from geartrain.simulator.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.simulator.models.tracing.model_preset import (
     EMBEDDING_SKEW_OPTION,
     ModelPreset,
+    check_seq_len,
     classification_loss,
     example_image,
     example_tokens,
@@ -50,7 +51,7 @@ def _resnet_preset(model: Callable[[], nn.Module], num_parameters: int) -> Model
 
 
 def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> ModelPreset:
-    """Return a preset of GPT-3, which no library defines. Longer sequences extend the position embeddings."""
+    """Return a preset of GPT-3, which no library defines."""
     size = GPT2Size(hidden_size=hidden_size, num_layers=num_layers, num_heads=num_heads, seq_len=2048, dropout=0.0)
     dimensions = asdict(size)
     del dimensions["fused"]
@@ -58,7 +59,8 @@ def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int
     def model(
         seq_len: int = size.seq_len, n_positions: int = size.seq_len, attention: str = "fused", **dimensions: Any
     ) -> nn.Sequential:
-        return gpt2(replace(size, seq_len=max(seq_len, n_positions), fused=attention == "fused", **dimensions))
+        check_seq_len(seq_len, n_positions, "see its option n_positions")
+        return gpt2(replace(size, seq_len=n_positions, fused=attention == "fused", **dimensions))
 
     return ModelPreset(
         model=model,

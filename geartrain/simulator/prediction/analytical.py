@@ -13,7 +13,7 @@ from geartrain.simulator.costs.cache import CostCache, EvaluatedStrategy
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import metrics
 from geartrain.simulator.prediction.prediction import Prediction
-from geartrain.simulator.prediction.run_spec import ChoosesRun, RunSpec, SearchesLayout
+from geartrain.simulator.prediction.run_spec import ChoosesRun, ChosenRun, RunSpec, SearchesLayout
 from geartrain.simulator.prediction.simulated_cost import simulate_step_cost
 from geartrain.simulator.rank_memory import RankMemory
 from geartrain.simulator.step_cost import Cost
@@ -27,7 +27,7 @@ def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
         costs: The costs of earlier runs that differ from `spec` only in strategy, workers and batch.
     """
     if isinstance(spec.strategy, ChoosesRun):
-        return predict_choice(spec, predict)
+        return predict_choice(spec, spec.strategy.choose_run(spec), predict)
     placement = spec.placement()
     evaluated = _evaluate(spec, placement, costs)
     cost = _framework_cost(spec, evaluated)
@@ -63,15 +63,12 @@ def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
         mfu=metrics.mfu(spec, placement, step_time * (spec.batch / samples)),
         memory_pressure=memory_pressure,
         energy=joules,
-        price=metrics.price_per_step(placement, step_time),
         notes=(*cost.notes, *metrics.batch_split_notes(spec, placement), *metrics.compute_estimate_caveats(spec)),
     )
 
 
-def predict_choice(spec: RunSpec, estimate: Callable[[RunSpec], Prediction]) -> Prediction:
-    """Let a strategy such as `auto` choose a run, and return what `estimate` predicts for that run."""
-    assert isinstance(spec.strategy, ChoosesRun)
-    choice = spec.strategy.choose_run(spec)
+def predict_choice(spec: RunSpec, choice: ChosenRun, estimate: Callable[[RunSpec], Prediction]) -> Prediction:
+    """Return what `estimate` predicts for the run that a strategy such as `auto` has chosen for `spec`."""
     prediction = estimate(choice.spec)
     notes = (f"{spec.strategy.name} chose {choice.strategy}", *prediction.notes)
     return replace(prediction, spec=spec, choice=choice, notes=notes)

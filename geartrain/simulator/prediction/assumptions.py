@@ -63,7 +63,7 @@ def _effective_precision(workload: Workload) -> str:
 def format_prediction_interval(
     value: float, bounds: tuple[float, float] | None, format_value: Callable[[float], str]
 ) -> str:
-    """Format a predicted time or cost with its error range, such as "5 hours (likely 4.5 to 6.2 hours)"."""
+    """Format a predicted time with its error range, such as "5 hours (likely 4.5 to 6.2 hours)"."""
     if bounds is None:
         return format_value(value)
     low = format_value(bounds[0])
@@ -78,14 +78,16 @@ def list_caveats(spec: RunSpec) -> list[str]:
     caveats = []
     if spec.workload.unmodeled_ops:
         operators = ", ".join(spec.workload.unmodeled_ops)
-        caveats.append(f"no cost formula for {operators}; counted as one pass over their tensors")
+        caveats.append(f"not modeled: {operators}; counted as one pass over their tensors")
     if spec.workload.recipe.omitted_part:
         omitted = spec.workload.recipe.omitted_part
-        caveats.append(f"predicted without {omitted}; a job that uses it needs more time and memory")
+        caveats.append(f"not modeled: {omitted}; a job that uses it needs more time and memory")
     if spec.workload.sparse_gradient_modules and not CostModel.of(spec.strategy).includes_sparse_gradients:
         caveats.append(
             "only table_wise models sparse gradients; others count them as dense, and only ddp sends them sparse"
         )
+    if spec.workload.recipe.optimizer == "muon" and spec.strategy.splits_model:
+        caveats.append("not modeled: Muon gathers each sharded matrix for its update, which takes more time")
     lora = spec.workload.recipe.lora
     if lora and lora.quantizer and not lora.quantize_experts and has_experts(spec.workload):
         caveats.append("Transformers keeps experts in 16 bits; for other trainers, try MODEL:quantize_experts=true")
@@ -123,7 +125,7 @@ def describe_accuracy(spec: RunSpec, errors: ErrorRange | None) -> str:
 
 
 def assumptions_as_json(spec: RunSpec, errors: ErrorRange | None) -> dict[str, Any]:
-    """Return the JSON entries "assumptions", "accuracy", "unmodeled_ops" and "caveats" of a predicted run."""
+    """Return the JSON entries "assumptions", "accuracy" and "unmodeled_ops" of a predicted run."""
     recipe = spec.workload.recipe
     return {
         "assumptions": {
@@ -139,5 +141,4 @@ def assumptions_as_json(spec: RunSpec, errors: ErrorRange | None) -> dict[str, A
         },
         "accuracy": asdict(errors) if errors else None,
         "unmodeled_ops": list(spec.workload.unmodeled_ops),
-        "caveats": list_caveats(spec),
     }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -81,6 +81,6 @@ class MemoryRemedy:
             lines.append(f"{marker} {step.change:<{width}}  {format_memory(step.memory_required):>9}{warning}")
         return "\n".join(lines)
 
-    def format_options(self, omit: Collection[str] = ()) -> str:
+    def format_options(self) -> str:
         """Return the options as the reader would write them."""
-        return join_options(Option(name, value) for name, value in self.options.items() if name not in omit)
+        return join_options(Option(name, value) for name, value in self.options.items())

@@ -73,7 +73,7 @@ class ErrorRange:
         return 0.3 * self.low + 0.4 + 0.3 * self.high
 
     def around(self, value: float) -> tuple[float, float]:
-        """Return the range of a predicted time or cost."""
+        """Return the range of a predicted time."""
         return value * self.low, value * self.high
 
     def describe_causes(self) -> str:

@@ -1,4 +1,4 @@
-"""Metrics derived from the step time: MFU, energy and price."""
+"""Metrics derived from the step time: MFU and energy."""
 
 from __future__ import annotations
 
@@ -145,17 +145,6 @@ def compute_estimate_caveats(spec: RunSpec) -> tuple[str, ...]:
     """Return caveats about the devices' estimated compute times, such as efficiencies taken from another GPU."""
     dtypes = {layer.matmul_format or spec.workload.dtype for layer in spec.workload.layers}
     return spec.compute_model.cluster_notes(spec.cluster, dtypes)
-
-
-def price_per_step(placement: Placement, step_time: float) -> float | None:
-    """Return the USD per step of all used nodes, or None if any has no price."""
-    prices = []
-    for node in _used_nodes(placement):
-        group, _ = placement.cluster.node(node)
-        if group.price is None:
-            return None
-        prices.append(group.price)
-    return step_time * sum(prices)
 
 
 def _used_nodes(placement: Placement) -> list[int]:

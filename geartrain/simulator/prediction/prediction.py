@@ -1,4 +1,4 @@
-"""`Prediction`, a step-time breakdown with throughput, MFU, memory, energy and price, and its table."""
+"""`Prediction`, a step-time breakdown with throughput, MFU, memory and energy, and its table."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any, Literal
 
 from rich.table import Table
 
-from geartrain.common.number_format import format_dollars, format_duration, format_number
+from geartrain.common.number_format import format_duration, format_number, format_workers
 from geartrain.common.options import on_command_line
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.table_format import build_table, choose_time_unit
 from geartrain.common.terminal_text import wrap_command, wrap_text
-from geartrain.common.units import format_memory, format_size
+from geartrain.common.units import format_bandwidth, format_memory, format_size
 from geartrain.core.splits import even_split_size
 from geartrain.core.trace.run_files import pretty_json
 from geartrain.simulator.cluster.placement import Placement
@@ -33,6 +33,7 @@ from geartrain.simulator.prediction.error_range import (
 from geartrain.simulator.prediction.run_spec import ChosenRun, RunSpec, SearchesLayout
 from geartrain.simulator.rank_memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.strategies import parse
+from geartrain.strategies.options import OffloadOptions
 
 Estimator = Literal["analytical model", "simulated"]
 
@@ -52,7 +53,6 @@ _EXPORTED_PREDICTION_FIELDS = (
     "fits",
     "verdict",
     "energy",
-    "price",
 )
 """Attributes of `Prediction` that become columns of its CSV file and data frame without conversion."""
 
@@ -65,10 +65,9 @@ _HEADLINE_BY_VERDICT = {
     "tight": "May not fit: needs",
     "does not fit": "Does not fit: needs",
 }
+_ASSUMED_HOST_TO_DEVICE_MEMORY_RATIO = 2  # limits offloading on clusters that do not state their host memory
 _UNSEEN_MEMORY_ERROR = 0.2
 """Memory was off by 12 and 23 % on two samples of unseen sources, and usually too low; see the page on accuracy."""
-_NUM_STEPS_IN_DISPLAYED_PRICE = 1000
-"""Number of steps that the price is shown for, since one step costs a fraction of a cent."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -94,10 +93,9 @@ class Prediction(Result):
         mfu: Model FLOPs utilization; None if the cluster gives no peak for the workload's dtype.
         memory_pressure: The part of `compute` that a nearly full device adds.
         energy: Joules per step; None if the cluster gives no power draw.
-        price: USD per step; None if the cluster gives no price.
         notes: Caveats.
         choice: What `auto` has chosen. The times, traffic and memory are those of its run.
-        explanation: Bottleneck and possible improvements. The planner's own predictions have none.
+        explanation: Bottleneck and possible improvements. A search's own predictions have none.
         find_remedies: The search behind `remedies`, which runs only if they are read.
     """
 
@@ -120,11 +118,25 @@ class Prediction(Result):
     mfu: float | None
     memory_pressure: float
     energy: float | None
-    price: float | None
     notes: tuple[str, ...] = ()
     choice: ChosenRun | None = None
     explanation: BottleneckExplanation | None = None
     find_remedies: Callable[[], Sequence[MemoryRemedy]] = field(default=tuple, compare=False)
+
+    @property
+    def resolved_spec(self) -> RunSpec:
+        """The run that `auto` has chosen, or else `spec`."""
+        return self.spec if self.choice is None else self.choice.spec
+
+    @property
+    def caveats(self) -> list[str]:
+        """What may change the answer, and is not covered by its ranges."""
+        caveats = assumptions.list_caveats(self.resolved_spec)
+        memory = self.peak_memory
+        state = memory.kinds.get("optimizer", 0) + memory.kinds.get("gradients", 0)
+        if memory.limit and memory.required - state <= memory.limit < memory.required:
+            caveats.append("not modeled: paged optimizers and updates during backward, with which it may fit")
+        return caveats
 
     @cached_property
     def remedies(self) -> Sequence[MemoryRemedy]:
@@ -138,7 +150,7 @@ class Prediction(Result):
         A sharded optimizer or fused kernels can make a worker's `compute` shorter than that single worker's step.
         It is then the reference, so that the saving does not hide the time lost to communication.
         """
-        spec = self.choice.spec if self.choice else self.spec
+        spec = self.resolved_spec
         samples = even_split_size(spec.batch, spec.ranks, 0)
         single = CostModel.of(parse("single")).step_cost(
             spec.workload_in_compute_dtype, Placement(spec.cluster, 1), samples, spec.framework_compute_model
@@ -167,7 +179,7 @@ class Prediction(Result):
     def error_causes(self) -> CauseWeights | None:
         """How much each cause of error applies to this run, or None if the prediction error is unknown."""
         return weigh_error_causes(
-            self.choice.spec if self.choice else self.spec,
+            self.resolved_spec,
             launch=self.launch / self.step_time,
             exposed=self.exposed_communication / self.step_time,
             hidden=self.hidden_communication / self.step_time,
@@ -185,7 +197,7 @@ class Prediction(Result):
     def hardware_floor(self) -> float:
         """The fraction of the step time that remains if the devices reach their peak and the links their bandwidth."""
         communication = self.exposed_communication + self.hidden_communication
-        at_full_speed = communication * self.spec.framework_profile.timing.collective_efficiency
+        at_full_speed = communication * self.resolved_spec.framework_profile.timing.collective_efficiency
         return min(1.0, max(self.mfu or 0.0, at_full_speed / self.step_time))
 
     @property
@@ -207,6 +219,7 @@ class Prediction(Result):
                 "workload": spec.workload.name,
                 "strategy": str(spec.strategy),
                 "cluster": spec.cluster.name,
+                "bandwidth": spec.bandwidth,
                 "workers": spec.ranks,
                 "batch": spec.batch,
                 "estimator": self.estimator,
@@ -232,6 +245,7 @@ class Prediction(Result):
             "workload": spec.workload.name,
             "strategy": str(spec.strategy),
             "cluster": spec.cluster.name,
+            "bandwidth": spec.bandwidth,
             "ranks": spec.ranks,
             "batch": spec.batch,
             "compute_model": str(spec.compute_model),
@@ -258,13 +272,23 @@ class Prediction(Result):
             "fits": self.fits,
             "verdict": self.verdict,
             "remedies": [asdict(remedy) for remedy in self.remedies],
-            **assumptions.assumptions_as_json(spec, self.error_range),
+            **assumptions.assumptions_as_json(self.resolved_spec, self.error_range),
+            "caveats": self.caveats,
             "energy": self.energy,
-            "price": self.price,
             "chosen": str(self.choice.strategy) if self.choice else None,
             "forecast": asdict(self.choice.forecast) if self.choice else None,
             "notes": list(self.notes),
         }
+
+
+def fits_host_memory(prediction: Prediction, is_rented: bool = False) -> bool:
+    """Return whether CPU-offloaded state fits in host memory. A rented GPU gets only its share of the host's."""
+    spec = prediction.spec
+    memory = prediction.peak_memory
+    if memory.host_limit is None:
+        return sum(memory.host.values()) <= _ASSUMED_HOST_TO_DEVICE_MEMORY_RATIO * (memory.limit or 0)
+    fraction = min(1, spec.ranks / spec.cluster.nodes[0].devices_per_node) if is_rented else 1
+    return sum(memory.host.values()) <= memory.host_limit * fraction
 
 
 def _group_identical_ranks(memory: Iterable[RankMemory]) -> list[dict[str, Any]]:
@@ -298,8 +322,8 @@ def prediction_display_items(
     yield from _describe_choice(predictions)
     fields = []
     for run in predictions:
-        fields.append(Paragraph(assumptions.describe_assumptions(run.spec), label="Assumes"))
-        fields += [Paragraph(text, "yellow", label="Caveat") for text in assumptions.list_caveats(run.spec)]
+        fields.append(Paragraph(assumptions.describe_assumptions(run.resolved_spec), label="Assumes"))
+        fields += [Paragraph(text, "yellow", label="Caveat") for text in run.caveats]
         if details:
             fields.append(Paragraph(assumptions.describe_accuracy(run.spec, run.error_range), label="Accuracy"))
             prefix = f"{run.spec}: " if len(predictions) > 1 else ""
@@ -334,7 +358,8 @@ def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> It
         yield from _summarize_prediction(predictions[0], details)
         yield from (predictions_table(predictions, details), Paragraph(""))
         return
-    yield Paragraph(f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s\n", "bold")
+    headline = f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s"
+    yield Paragraph(f"{_describe_fastest_by_bandwidth(predictions) or headline}\n", "bold")
     yield from (predictions_table(predictions, details), Paragraph(""))
     yield from (Paragraph(text, "yellow") for text in memory_warnings(fastest))
     if len({str(run.spec.strategy) for run in predictions}) > 1:
@@ -342,6 +367,36 @@ def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> It
     for run in predictions:
         if run.explanation and (details or run is fastest):
             yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
+
+
+def _describe_fastest_by_bandwidth(predictions: Sequence[Prediction]) -> str | None:
+    """Name the fastest run that fits at each bandwidth, or return None unless several runs have several bandwidths."""
+    runs_by_bandwidth: dict[float, list[Prediction]] = {}
+    for run in predictions:
+        if run.fits and run.spec.bandwidth is not None:
+            runs_by_bandwidth.setdefault(run.spec.bandwidth, []).append(run)
+    if len(runs_by_bandwidth) < 2 or all(len(runs) == 1 for runs in runs_by_bandwidth.values()):
+        return None
+
+    winners = {}
+    for bandwidth, runs in sorted(runs_by_bandwidth.items()):
+        winners[bandwidth] = describe_variant(max(runs, key=attrgetter("throughput")), predictions)
+    clauses = []
+    for winner, bandwidths in groupby(winners, key=winners.get):
+        lowest, *higher = map(format_bandwidth, bandwidths)
+        clauses.append(f"{winner} from {lowest} to {higher[-1]}" if higher else f"{winner} at {lowest}")
+    return f"Fastest is {'; '.join(clauses)}"
+
+
+def describe_variant(prediction: Prediction, others: Sequence[Prediction], *, with_workers: bool = True) -> str:
+    """Return the strategy of a run, with its cluster and its workers where those of `others` differ."""
+    spec = prediction.spec
+    text = str(spec.strategy)
+    if any(other.spec.cluster.name != spec.cluster.name for other in others):
+        text += f" on {spec.cluster.name}"
+    if with_workers and any(other.spec.ranks != spec.ranks for other in others):
+        text += f" with {format_workers(spec.ranks)}"
+    return text
 
 
 def convergence_warnings(winners: Iterable[Prediction]) -> list[str]:
@@ -441,9 +496,6 @@ def _describe_resource_use(prediction: Prediction) -> Iterator[str]:
     yield f"{format_size(prediction.bytes_per_rank)} of traffic per worker and step"
     if prediction.energy is not None:
         yield f"{format_number(prediction.energy)} J per step"
-    if prediction.price is not None:
-        steps = _NUM_STEPS_IN_DISPLAYED_PRICE
-        yield f"{format_dollars(prediction.price * steps)} per {steps} steps"
 
 
 def _describe_remedies(prediction: Prediction) -> Iterator[Paragraph]:
@@ -472,19 +524,10 @@ def memory_warnings(prediction: Prediction) -> Iterator[str]:
     if prediction.verdict == "tight":
         yield f"It may need {format_memory(memory.required_high)} {memory.uncertainty.reason}."
     if on_host := sum(memory.host.values()):
-        # `auto` offloads no parameters or optimizer, only the copies and residuals of its exchange.
-        user = "The state of the exchange" if prediction.choice else "Offloading"
+        strategy = prediction.resolved_spec.strategy
+        offloads_model = isinstance(strategy, OffloadOptions) and strategy.cpu_offload
+        user = "The state of the exchange" if prediction.choice and not offloads_model else "Offloading"
         yield f"{user} needs {format_memory(on_host)} of host memory per device."
-
-
-def describe_memory(prediction: Prediction) -> str:
-    """Return whether a run fits in memory and its most loaded device's usage, as in "fits: 61 to 66 GiB of 80 GiB"."""
-    memory = prediction.peak_memory
-    needed = _format_memory_range(prediction) if prediction.fits else format_memory(memory.required)
-    text = f"{_verdict_over_range(prediction)}: {needed}"
-    if memory.limit:
-        text += f" of {format_memory(memory.limit)}"
-    return text
 
 
 def memory_by_category(memory: RankMemory) -> dict[str, int]:
@@ -504,8 +547,9 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
     specs = [run.spec for run in predictions]
     clusters = [spec.cluster.name for spec in specs]
     labels = {
-        "strategy": [str(spec.strategy) for spec in specs],
+        "strategy": [_strategy_cell(run) for run in predictions],
         "cluster": clusters if len(set(clusters)) > 1 else [],
+        "bandwidth": ["-" if spec.bandwidth is None else format_bandwidth(spec.bandwidth) for spec in specs],
         "workers": [str(spec.ranks) for spec in specs],
     }
     verdicts = [_TABLE_CELL_BY_VERDICT[run.verdict] for run in predictions]
@@ -524,11 +568,16 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
                 header = name.replace("exposed_communication", "comm.")
                 values[f"{header}\n{unit}"] = [format_number(time) for time in times]
         values |= _resource_columns(predictions)
-    return build_table(labels, values, None, [(spec.cluster.name, spec.ranks) for spec in specs])
+    return build_table(labels, values, None, [(spec.cluster.name, spec.bandwidth, spec.ranks) for spec in specs])
+
+
+def _strategy_cell(prediction: Prediction) -> str:
+    if prediction.choice is None:
+        return str(prediction.spec.strategy)
+    return f"{prediction.spec.strategy.name}: {prediction.choice.strategy}"
 
 
 def _resource_columns(predictions: Sequence[Prediction]) -> dict[str, list[str]]:
-    steps = _NUM_STEPS_IN_DISPLAYED_PRICE
     columns = dict[str, list[str]]()
     for run in predictions:
         cells = {
@@ -536,7 +585,6 @@ def _resource_columns(predictions: Sequence[Prediction]) -> dict[str, list[str]]
             "MFU": "-" if run.mfu is None else f"{run.mfu:.0%}",
             "sent": format_size(run.bytes_per_rank),
             "energy\nJ": "-" if run.energy is None else format_number(run.energy),
-            f"USD per\n{steps} steps": "-" if run.price is None else format_number(run.price * steps),
         }
         for header, cell in cells.items():
             columns.setdefault(header, []).append(cell)

@@ -9,6 +9,7 @@ from typing import Protocol, cast, runtime_checkable
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
+from geartrain.common.units import format_bandwidth
 from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.services import ServicePlacement
@@ -75,6 +76,8 @@ class RunSpec:
         framework: Training framework to predict for. None means the strategy's `framework` option if it has one,
             and otherwise eager PyTorch.
         steps: The length of the run, if it is known. Only `auto` uses it.
+        bandwidth: The bytes per second between nodes, if they replace those that the cluster's name stands for.
+            `cluster` already has them; this only labels the run.
         num_clients: The clients that own the data, if the task gives their number.
     """
 
@@ -86,6 +89,7 @@ class RunSpec:
     compute_model: ComputeModel = DEFAULT_COMPUTE
     framework: FrameworkSpec | None = None
     steps: int | None = None
+    bandwidth: float | None = None
     num_clients: int = 0
 
     @property
@@ -203,4 +207,5 @@ class RunSpec:
         return f"{smallest} to {largest} sample(s)"
 
     def __str__(self) -> str:
-        return f"{self.strategy} on {self.cluster.name} with {self.ranks} worker(s)"
+        network = "" if self.bandwidth is None else f" at {format_bandwidth(self.bandwidth)}"
+        return f"{self.strategy} on {self.cluster.name}{network} with {self.ranks} worker(s)"

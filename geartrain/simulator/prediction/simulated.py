@@ -43,7 +43,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
 
     if isinstance(spec.strategy, ChoosesRun):
-        return predict_choice(spec, lambda chosen: simulate(chosen, steps))
+        return predict_choice(spec, spec.strategy.choose_run(spec), lambda chosen: simulate(chosen, steps))
     check_supports_meta(spec.strategy)
     if spec.framework_profile.time_scale != 1:
         raise StrategyError("time_scale rescales analytical predictions only; leave out {}", Option("simulate", True))
@@ -94,7 +94,6 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
         mfu=metrics.mfu(spec, placement, step_time * (spec.batch / samples)),
         memory_pressure=memory_pressure,
         energy=joules,
-        price=metrics.price_per_step(placement, step_time),
         notes=(
             *cost.notes,
             *metrics.batch_split_notes(spec, placement),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pkgutil
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING, get_args
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
-from geartrain.common.parts import part_entry_points
 from geartrain.core.framework import FrameworkSpec
 from geartrain.core.splits import DEFAULT_BATCH_PER_WORKER
 from geartrain.core.strategy import Strategy
@@ -241,7 +239,9 @@ class Run(BaseRun):
         return to_run_specs([self])[0]
 
     def predict(self, *, simulate: bool = False) -> Prediction:
-        """Predict a step's time, memory, energy and cost, its bottleneck, and which changes would help.
+        """Predict a step's time, memory and energy, its bottleneck, and which changes would help.
+
+        For `auto`, it predicts what training would choose. `geartrain.predict` searches further layouts.
 
         Args:
             simulate: Simulate a few steps on meta tensors instead of using the analytical model.
@@ -255,14 +255,11 @@ class Run(BaseRun):
             >>> round(run.predict().step_time, 4)
             0.1399
         """
-        from geartrain.simulator.prediction.estimate import predict_one  # slow to import
+        # Slow to import.
+        from geartrain.simulator.prediction.estimate import predict_one
+        from geartrain.simulator.prediction.prediction_list import with_explanation
 
-        prediction = predict_one(self.to_spec(), simulated=simulate)
-        # Advice needs a search for better jobs, which is not in the core. The planner registers it.
-        for reference in part_entry_points("geartrain.explanations").values():
-            explain = pkgutil.resolve_name(reference)
-            prediction = explain(prediction)
-        return prediction
+        return with_explanation(predict_one(self.to_spec(), simulated=simulate))
 
 
 def with_cluster(run: BaseRun) -> Run:

@@ -1,4 +1,4 @@
-"""Tests of the cost model of `cached_gear` against the cache and the simulator, and of its use by the planners."""
+"""Tests of the cost model of `cached_gear` against the cache and the simulator, and of its use by searches."""
 
 from functools import cache
 from statistics import fmean
@@ -141,12 +141,6 @@ def test_search_races_it_without_being_told():
         task=two_tower_task(), cluster=CLUSTER, workers=2, batch=BATCH, steps=20, seeds=1, budget=3, jobs=1
     )
     assert "cached_gear" in {candidate.strategy.name for candidate in result.curves}
-
-
-@pytest.mark.extended
-def test_plan_offers_it():
-    found = gt.plan(task=two_tower_task(), cluster=CLUSTER, workers=2, batch=BATCH)
-    assert gt.CachedGear() in [candidate.strategy for candidate in found.plan.faster_inexact_candidates]
 
 
 class TunedExactTraining:

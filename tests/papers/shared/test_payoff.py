@@ -12,7 +12,7 @@ from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff, winning_ranges
 from geartrain.papers.shared.quantities import QUANTITIES
 from geartrain.papers.shared.setups import changed_cluster, uniform_workload
-from geartrain.papers.shared.tuning import Timed, best_exact, step_time, tune
+from geartrain.papers.shared.tuning import Timed, step_time, tune
 from geartrain.simulator.cluster import Placement, load_cluster
 
 LAB = Lab("default")
@@ -76,7 +76,6 @@ def test_tuning_keeps_named_options():
     method = "parameter_server:servers=1,placement=dedicated"
     tuned = tune(job, method)
     assert (tuned.servers, tuned.placement) == (1, "dedicated") and step_time(job, tuned) < step_time(job, method)
-    assert best_exact(job).data_shard(1, 2) == (0, 1)
 
 
 @pytest.mark.parametrize(("speedups", "mean"), [([1.0, 1.5], 1.25), (0.96, 0.96), ([2.0, 0.0], None)])

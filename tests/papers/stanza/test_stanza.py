@@ -7,7 +7,6 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.setups import changed_cluster
-from geartrain.planning.search_space import initial_search_strategies
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.costs.model import CostModel
@@ -89,11 +88,6 @@ def test_unsuitable_models_and_worker_counts_raise():
         gt.Stanza(dense_workers=2).roles(2)
 
 
-@pytest.mark.slow
-def test_plan_names_the_number_of_dense_workers():
-    assert "stanza:dense_workers=1" in str(gt.plan(workload="alexnet", cluster="ethernet-10g", workers=8, batch=896))
-
-
 def test_compare_checks_and_trains_the_planned_split():
     strategies = ["ddp", "stanza:num_microbatches=2", "spp:plan=2@0+1/2@2"]
     comparison = gt.compare(task="digits", strategies=strategies, cluster=CLUSTER, workers=3, batch=8, steps=2, jobs=1)
@@ -129,8 +123,3 @@ def test_split_between_recurrent_encoder_and_parametrized_head_matches_plain_loo
 def test_prediction_says_to_which_run_each_verdict_applies():
     predictions = gt.predict(workload="alexnet", strategies="stanza", cluster="ethernet-10g", workers=[2, 3])
     assert "with 3 workers: 1 dense worker" in " ".join(predictions.details().split())
-
-
-def test_plan_tries_it_before_spp_which_often_ties():
-    names = [start.name for start in initial_search_strategies(4, get_workload("alexnet"))]
-    assert names.index("stanza") < names.index("spp")

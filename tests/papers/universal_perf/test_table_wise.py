@@ -114,14 +114,6 @@ def test_penalty_on_table_weights_is_rejected(weights):
         )
 
 
-@pytest.mark.slow
-def test_plan_shards_equal_tables_by_table_and_unequal_ones_by_row():
-    setup = {"gpu": "a100", "workers": 4, "batch": 8192}
-    assert gt.plan(workload="dlrm", **setup).plan.best.strategy.name == "table_wise"
-    (trial,) = gt.plan_many(["dlrm-mlperf:optimizer=sgd"], **setup).records()
-    assert trial["strategy"] == "parallel:dp_shard=4,ep=4"
-
-
 def test_predicted_traffic_of_whole_tables_matches_training():
     setup = {"task": make_task(), "cluster": "ethernet-10g", "workers": 3, "batch": 12}
     for strategy in ("table_wise", "table_wise:owners=1+1+1"):

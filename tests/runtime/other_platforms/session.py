@@ -52,7 +52,6 @@ FEATURES = {
     "import": import_all,
     "host_gpu": use_host_gpu,
     "predict": lambda: gt.predict(task="digits", strategies="ddp", workers=2, cluster="ethernet-1g"),
-    "plan": lambda: gt.plan(task="digits", workers=2, cluster="ethernet-1g"),
     "compare": lambda: compare(cluster="ethernet-1g", jobs=1),
     "parallel_compare": lambda: compare(cluster="ethernet-1g", jobs=2),
     "real": lambda: compare("ddp,local_sgd,switchml,pipeline", engine="real", out="runs"),

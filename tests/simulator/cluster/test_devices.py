@@ -144,19 +144,17 @@ def test_unknown_device_suggests_closest_name():
     ("line", "problem"),
     [
         ('power = "300"', "nodes[0].power: '300' has no unit."),
-        ('price = "3 EUR/h"', "nodes[0].price: '3 EUR/h' has the unknown unit 'EUR/h'."),
-        ("price = 3", "nodes[0].price: 3 has no unit."),
     ],
 )
-def test_power_and_price_require_units(line, problem):
+def test_power_requires_units(line, problem):
     with pytest.raises(ClusterError) as caught:
         parse_cluster(CLUSTER.replace("DEVICE", f'"t4"\n{line}'))
     assert problem in str(caught.value)
 
 
-def test_price_and_power_convert_to_si_units():
-    cluster = parse_cluster(CLUSTER.replace("DEVICE", '"t4"\nprice = "36 USD/h"\npower = "0.2 kW"'))
-    assert (cluster.nodes[0].price, cluster.nodes[0].power) == (0.01, 200)
+def test_power_converts_to_si_units():
+    cluster = parse_cluster(CLUSTER.replace("DEVICE", '"t4"\npower = "0.2 kW"'))
+    assert cluster.nodes[0].power == 200
 
 
 @pytest.mark.parametrize(

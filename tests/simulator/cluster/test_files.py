@@ -335,7 +335,7 @@ def clusters(draw):
         topology = {"kind": "matrix", "bandwidth": rows, "latency": rows, "intra_node": draw(LINKS)}
         link_overrides = []
     nodes = [{"name": "node", "count": count, "device": draw(DEVICES), "devices_per_node": per_node}]
-    nodes[0] |= {"power": draw(st.none() | POSITIVE), "price": draw(st.none() | POSITIVE)}
+    nodes[0] |= {"power": draw(st.none() | POSITIVE)}
     overrides = {"nodes": draw(st.lists(NODE_OVERRIDES, max_size=2)), "links": link_overrides}
     return Cluster.model_validate(
         {"name": "c", "source": draw(st.text(min_size=1)), "nodes": nodes, "topology": topology, "overrides": overrides}

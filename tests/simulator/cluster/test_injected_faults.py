@@ -70,7 +70,7 @@ def test_cluster_with_faults_round_trips():
         '\n[[events]]\nat = "1 s"\nlink = "node-2.up"\naction = "loses 1.5 %"\n[recovery]\ndetect = "1 s"\n'
     )
     cluster = parse_cluster("event_time_scale = 3600.0\n" + text)
-    assert (cluster.recovery.detect, cluster.recovery.restart, cluster.event_time_scale) == (1.0, 60.0, 3600.0)
+    assert (cluster.recovery.detect, cluster.event_time_scale) == (1.0, 3600.0)
     assert parse_cluster(dump_cluster(cluster)) == cluster
     assert "events" not in dump_cluster(load_cluster("ethernet-1g"))
 

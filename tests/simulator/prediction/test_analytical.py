@@ -50,7 +50,7 @@ def test_throughput_mfu_and_efficiency_follow_from_step_time():
     assert prediction.throughput == pytest.approx(32 / step)
     assert prediction.mfu == pytest.approx(COMPUTE / step)  # alone, every operation runs at the peak
     assert prediction.efficiency == pytest.approx(COMPUTE / step)
-    assert (prediction.energy, prediction.price) == (None, None)
+    assert prediction.energy is None
 
 
 def test_recomputed_flops_do_not_count_toward_mfu():
@@ -84,13 +84,6 @@ def test_energy_matches_power_draw(per_node, power, idle, node, watts):
     assert prediction.energy == pytest.approx(expected)
 
 
-def test_price_counts_nodes_of_servers_too():
-    machines = cluster(group={"price": 36.0 / 3600})
-    assert predict(make_spec(cluster=machines)).price == pytest.approx(4 * 0.01 * (COMPUTE + COMM_TIME))
-    served = predict(make_spec("parameter_server:servers=2", cluster=machines))
-    assert served.price == pytest.approx(6 * 0.01 * served.step_time)
-
-
 def test_memory_and_whether_it_fits():
     prediction = predict(make_spec())
     assert prediction.fits
@@ -108,7 +101,7 @@ def test_json_has_every_key_and_plain_values():
     assert (data["workload"], data["cluster"], data["ranks"], data["batch"]) == ("small", "c", 4, 32)
     assert data["compute_model"] == "fitted"
     assert data["bytes_sent_per_rank"] == pytest.approx(1.5 * SIZE)
-    assert (data["energy"], data["price"], data["notes"]) == (None, None, list(predict(make_spec()).notes))
+    assert (data["energy"], data["notes"]) == (None, list(predict(make_spec()).notes))
 
 
 @pytest.mark.parametrize(
@@ -154,7 +147,7 @@ def test_each_part_of_the_cost_is_reported_at_the_time_scale(scale):
 
 def test_overlap_and_a_full_gpu_lengthen_compute_and_all_that_follows_from_it():
     strategy = fixed_cost(**PARTS, hidden_communication=3.0, kernels=2.0, memory={"parameters": 16 * GIBI})
-    machines = gpu_cluster(power=300.0, idle_power=100.0, group={"price": 0.01})
+    machines = gpu_cluster(power=300.0, idle_power=100.0)
     prediction = predict(make_spec(strategy, cluster=machines, framework="eager:overlap_slowdown=0.25"))
     pressure = 0.06 * 15.5
     added = 0.25 * 2 + pressure  # only communication beside kernels slows them down
@@ -163,7 +156,6 @@ def test_overlap_and_a_full_gpu_lengthen_compute_and_all_that_follows_from_it():
     assert prediction.step_time == pytest.approx(15.5 + added)
     assert prediction.throughput == pytest.approx(32 / (15.5 + added))
     assert prediction.energy == pytest.approx(4 * (300 * (8.5 + added) + 100 * 7))
-    assert prediction.price == pytest.approx(0.04 * (15.5 + added))
 
 
 def test_mean_traffic_is_of_workers_and_the_maximum_includes_servers():

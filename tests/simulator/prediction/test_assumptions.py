@@ -27,7 +27,7 @@ def test_all_formats_state_assumptions_and_caveats(workers):
     result = predict(workload=workload, gpu="rtx-3090", workers=workers, framework="torchtitan")
     for text in (" ".join(result.details().split()), result.to_html()):
         assert "torchtitan, bf16 mixed precision, fused attention, sequence length 4096, AdamW" in text
-        assert all(part in text for part in ("times the prediction", "borrows", "no cost formula for custom.scan"))
+        assert all(part in text for part in ("times the prediction", "borrows", "not modeled: custom.scan"))
     answer = result.as_json()["predictions"][0]
     assert (answer["assumptions"]["precision"], answer["verdict"]) == ("bf16_mixed", "does not fit")
     assert answer["step_time_range"][1] == answer["step_time"] * answer["accuracy"]["high"]
@@ -209,7 +209,7 @@ def test_json_has_each_setting_or_none():
         "framework": "transformers",
     }
     assert data["accuracy"] == {"low": 0.8, "high": 1.25, "causes": ("host",)}
-    assert (data["unmodeled_ops"], len(data["caveats"])) == (["a.b"], 1)
+    assert data["unmodeled_ops"] == ["a.b"]
     plain = assumptions.assumptions_as_json(make_spec(), None)
     assert [plain["assumptions"][key] for key in ("attention", "seq_len", "image_size", "lora")] == [None] * 4
     assert plain["accuracy"] is None

@@ -19,6 +19,5 @@ def test_steps_are_aligned_with_the_last_marked_and_tight_ones_explained():
     ]
 
 
-def test_options_can_be_omitted():
+def test_options_are_written_as_arguments():
     assert REMEDY.format_options() == "micro_batch=2, batch=8"
-    assert REMEDY.format_options(omit=["batch"]) == "micro_batch=2"

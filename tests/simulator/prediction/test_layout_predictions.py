@@ -1,13 +1,10 @@
-"""Tests of parallel layouts through `predict` and `plan`."""
+"""Tests of parallel layouts through `predict`."""
 
 import pytest
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.papers.shared.lab import FullSizeJob
-from geartrain.planning.search import plan
-from geartrain.planning.types import PlanRequest
-from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction import analytical
 
@@ -90,17 +87,6 @@ def test_diloco_over_fsdp_shards_its_state_and_shares_the_link_between_nodes():
     assert step.bytes_per_rank == pytest.approx(replica.bytes_per_rank + size / 8 / 2)
     assert step.step_time > replica.step_time + size / (25e9 / 8) / 2
     assert step.step_time == pytest.approx(simulated.step_time, rel=0.02)
-
-
-@pytest.mark.slow
-def test_plan_considers_tensor_parallelism_and_diloco_over_shards():
-    workload = get_workload("llama2-70b:seq_len=128,num_layers=2,attention=fused,dtype=fp32")
-    request = PlanRequest(workload=workload, cluster=load_cluster("p3dn"), ranks=16, batch=32, num_simulated=0)
-    tried = []
-    result = plan(request, tried.append)
-    assert any(item.layout and item.layout.tp > 1 for item in (result.best, *result.runners_up))
-    hybrid = "parallel:dp_shard=8,replicate=diloco"
-    assert any(message.endswith(hybrid) for message in tried) and hybrid not in dict(result.rejected)
 
 
 def test_one_worker_simulates_its_own_zero_stage():

@@ -8,8 +8,8 @@ import pytest
 
 import geartrain as gt
 from geartrain.papers.shared.lab import FullSizeJob
-from geartrain.planning.predict.what_if import with_cluster_value
 from geartrain.simulator.cluster import Placement, load_cluster
+from geartrain.simulator.cluster.what_if import with_cluster_value
 from geartrain.simulator.network.transfer_times import native_collective_cost
 from geartrain.simulator.prediction.analytical import predict
 

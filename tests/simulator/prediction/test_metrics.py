@@ -1,4 +1,4 @@
-"""MFU, energy, price and overheads against values worked out by hand."""
+"""MFU, energy and overheads against values worked out by hand."""
 
 from dataclasses import replace
 
@@ -107,20 +107,15 @@ def test_unused_devices_draw_nothing_without_an_idle_power():
 
 
 def test_node_of_a_server_is_idle_and_a_switch_is_free():
-    machines = cluster(power=300.0, idle_power=100.0, group={"price": 0.5})
+    machines = cluster(power=300.0, idle_power=100.0)
     served = make_spec("parameter_server:servers=1", ranks=2, cluster=machines).placement()
     assert metrics.energy_per_step(served, 2.0, 2.0) == pytest.approx(2 * (2 * 300 + 100))
-    switched = make_spec("switchml", ranks=2, cluster=machines).placement()
-    assert metrics.price_per_step(switched, 3.0) == 3.0
 
 
 def test_energy_and_price_need_figures_for_every_used_node():
-    known = cluster(power=300.0, group={"price": 0.5})
+    known = cluster(power=300.0)
     partly = mixed_cluster(known, cluster())
-    assert metrics.price_per_step(Placement(partly, 1), 4.0) == 2.0
-    assert metrics.price_per_step(Placement(partly, 2), 4.0) is None
     assert metrics.energy_per_step(Placement(partly, 2), 4.0, 1.0) is None
-    assert metrics.price_per_step(Placement(mixed_cluster(known, cluster(group={"price": 2.0})), 3), 4.0) == 18.0
 
 
 @pytest.mark.parametrize("model", [workload(dtype="nvfp4"), with_last_layer(workload(), matmul_format="nvfp4")])

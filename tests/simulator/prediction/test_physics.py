@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 import geartrain as gt
 from geartrain.auto.layout_search.base import LayoutSearch
 from geartrain.common.errors import ConfigurationError
-from geartrain.planning.predict.what_if import get_cluster_value, with_cluster_value
 from geartrain.simulator.cluster import typical_cluster
+from geartrain.simulator.cluster.what_if import with_cluster_value
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.graph.framework_profiles import list_frameworks
 from geartrain.simulator.models.workloads import get_workload
@@ -21,6 +21,7 @@ from geartrain.simulator.prediction.simulated import simulate
 from geartrain.strategies import parse
 from geartrain.strategies.registry import general_strategies
 from tests.laws import law
+from tests.simulator.cluster.cluster_values import get_cluster_value
 
 ROUNDING = 1e-9
 KNOWN_BATCH_ERROR = 0.01

@@ -12,7 +12,6 @@ from geartrain.simulator.prediction.bottleneck_types import BottleneckExplanatio
 from geartrain.simulator.prediction.error_range import error_range, load_error_widths
 from geartrain.simulator.prediction.prediction import (
     describe_fit,
-    describe_memory,
     prediction_display_items,
     predictions_table,
 )
@@ -41,7 +40,6 @@ NUMBERS = {
     "messages_per_rank": 7.0,
     "mfu": 0.25,
     "energy": 900.0,
-    "price": 0.02,
 }
 FIRST_STEPS = (FitStep("as is", 9, 9, "tight", 1.0), FitStep("halfway", 8, 8, "tight", 2.0))
 REMEDIES = [
@@ -139,6 +137,7 @@ def test_exports_carry_each_number_under_its_name():
         "workload": "small",
         "strategy": "ddp",
         "cluster": "c",
+        "bandwidth": None,
         "batch": 32,
         "estimator": "analytical model",
         "step_time": 16.0,
@@ -175,31 +174,28 @@ def test_json_merges_only_consecutive_ranks_that_are_alike():
 
 
 @pytest.mark.parametrize(
-    ("memory", "fit", "usage"),
+    ("memory", "fit"),
     [
-        (make_memory(), "Fits in 25 to 30 of 100 GiB", "fits: 25 to 30 GiB of 100 GiB"),
+        (make_memory(), "Fits in 25 to 30 of 100 GiB"),
         (
             make_memory({"parameters": 1000 * MEBI}),
             "Fits in 1000 MiB to 1.17 of 100 GiB",
-            "fits: 1000 MiB to 1.17 GiB of 100 GiB",
         ),
         (
             make_memory({"parameters": 90 * GIBI}),
             "Probably fits in 90 to 108 of 100 GiB",
-            "probably fits: 90 to 108 GiB of 100 GiB",
         ),
-        (TIGHT[0], "May not fit: needs 100 to 120 of 100 GiB", "tight: 100 to 120 GiB of 100 GiB"),
-        (TOO_LARGE[0], "Does not fit: needs 150 to 180 of 100 GiB", "does not fit: 150 GiB of 100 GiB"),
+        (TIGHT[0], "May not fit: needs 100 to 120 of 100 GiB"),
+        (TOO_LARGE[0], "Does not fit: needs 150 to 180 of 100 GiB"),
         (
             make_memory(limit=None, host={"optimizer": 9 * GIBI}, host_limit=8 * GIBI),
             "Does not fit: needs 9 of 8 GiB of host memory",
-            "does not fit: 25 GiB",
         ),
     ],
 )
-def test_verdict_gives_the_need_and_the_capacity(memory, fit, usage):
+def test_verdict_gives_the_need_and_the_capacity(memory, fit):
     prediction = make_prediction(memory=[memory])
-    assert (describe_fit(prediction), describe_memory(prediction)) == (fit, usage)
+    assert describe_fit(prediction) == fit
 
 
 def test_summary_shows_each_number_in_its_unit():
@@ -217,7 +213,7 @@ def test_summary_shows_each_number_in_its_unit():
     assert shown["Step"] == "compute 40 ms, exposed communication 60 ms, codec 1 us"
     assert shown["Speed"] == "160 samples/s, 25% MFU, 40% scaling efficiency"
     assert shown["Memory"] == "activations 3 GiB, allocator 2 GiB, parameters 1 GiB"
-    assert shown["Uses"] == "3 MB of traffic per worker and step, 900 J per step, $20 per 1000 steps"
+    assert shown["Uses"] == "3 MB of traffic per worker and step, 900 J per step"
     assert shown["Limit"] == "the limit"
     assert set(shown) - {item.label for item in prediction.display_items()} == {"Uses", "Accuracy"}
     assert "900 J per step" in prediction.to_html()
@@ -323,7 +319,7 @@ def test_inexact_strategy_that_beats_another_is_warned_of(fast, slow, warnings):
 
 def test_table_has_a_row_per_run_and_omits_empty_columns():
     elsewhere = cluster().model_copy(update={"name": "other"})
-    known = {"mfu": 0.25, "energy": 900.0, "price": 0.02, "bytes_per_rank": 3e6}
+    known = {"mfu": 0.25, "energy": 900.0, "bytes_per_rank": 3e6}
     runs = [
         make_prediction(make_spec("ddp", 2), compute=0.04, exposed_communication=0.0101, **known),
         make_prediction(make_spec("dear"), compute=0.192, memory=TIGHT),
@@ -351,7 +347,6 @@ def test_table_has_a_row_per_run_and_omits_empty_columns():
         "MFU": ["25%", "-", "-"],
         "sent": ["3 MB", "0 B", "0 B"],
         "energy\nJ": ["900", "-", "-"],
-        "USD per\n1000 steps": ["20", "-", "-"],
     }
     assert "cluster" not in columns(predictions_table(runs[:2], details=False))
 

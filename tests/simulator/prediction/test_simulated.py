@@ -121,14 +121,14 @@ def scripted_spec(cost=None, machines=None, framework=None, **script):
 
 
 def test_simulated_step_matches_hand_calculation():
-    machines = toy_setup.cluster(rate=1e6, power=300.0, idle_power=100.0, group={"price": 0.5})
+    machines = toy_setup.cluster(rate=1e6, power=300.0, idle_power=100.0)
     cost = {"launch": 0.003, "memory": {"parameters": 7}, "notes": ("own",)}
     step = simulate(scripted_spec(cost, machines, sent=[90_000, 8000, 12_000, 90_000], codec=0.006))
     assert (step.compute, step.codec, step.exposed_communication) == pytest.approx((0.024, 0.006, 0.01))
     assert (step.step_time, step.wait, step.bubble, step.memory_pressure) == pytest.approx((0.04, 0, 0, 0))
     assert (step.bytes_per_rank, step.max_bytes_sent, step.messages_per_rank) == (10_000, 10_000, 2)
     assert (step.throughput, step.mfu, step.launch) == pytest.approx((400, 0.6, 0.003))
-    assert (step.energy, step.price) == pytest.approx((2 * (300 * 0.03 + 100 * 0.01), 0.04))
+    assert step.energy == pytest.approx(2 * (300 * 0.03 + 100 * 0.01))
     assert (step.fits, step.peak_memory.total, step.notes) == (True, 7, ("own",))
 
 

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from geartrain.core.framework import parse_framework
 from geartrain.core.model.analysis.structure import Block
 from geartrain.core.strategy import Strategy
-from geartrain.planning.predict.predict import PredictOptions
 from geartrain.simulator.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
@@ -124,13 +123,6 @@ def make_spec(strategy="ddp:bucket_size=none,overlap=false", ranks=4, batch=None
     return RunSpec(strategy=strategy, ranks=ranks, batch=batch or 8 * ranks, **given)
 
 
-def make_job(strategy, weak_scaling=True, **more):
-    """Build the job of `make_spec`, for a sweep."""
-    spec = make_spec(strategy, **more)
-    batch = {"batch_per_worker": spec.batch // spec.ranks} if weak_scaling else {"batch": spec.batch}
-    return PredictOptions(spec.workload, cluster=spec.cluster, strategies=spec.strategy, workers=spec.ranks, **batch)
-
-
 def make_memory(kinds=None, limit=100 * GIBI, **more):
     """Build the memory of a worker, by default with 25 of 100 GiB in use."""
     kinds = kinds or {"parameters": 25 * GIBI}
@@ -157,6 +149,5 @@ def make_prediction(spec=None, **fields):
         "mfu": None,
         "memory_pressure": 0.0,
         "energy": None,
-        "price": None,
     }
     return Prediction(spec=spec, **{**parts, **defaults, **fields})

@@ -65,13 +65,6 @@ def test_loader_without_uneven_split_support_raises():
         SimulatedEngine().run(main, SLOW, workers=3)
 
 
-@pytest.mark.slow
-def test_plan_splits_by_speed_on_heterogeneous_cluster():
-    slow, alike = (gt.plan(workload="alexnet", cluster=SLOW, workers=workers, batch=96) for workers in (3, 2))
-    assert (slow.run.cluster.batch_split, slow.names.batch_split) == ("speed", "speed")
-    assert (alike.run.cluster.batch_split, alike.names.batch_split) == ("equal", None)
-
-
 def test_unknown_batch_split_raises():
     with pytest.raises(ConfigurationError, match="known: equal, speed"):
         gt.Run(workload="alexnet", workers=2, batch_split="fair")

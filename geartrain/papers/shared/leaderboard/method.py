@@ -15,7 +15,7 @@ class RankedMethod:
     Attributes:
         name: Names the row and its record.
         space: A strategy whose options may list alternatives, as in "local_sgd:period=8,codec=int8|none". For an
-            exact strategy, all combinations are predicted, and the planner tunes the options that are not named. For
+            exact strategy, all combinations are predicted, and `tune` chooses the options that are not named. For
             any other, tuning starts from the first values, and also doubles and halves the integers.
         batch_split: See `geartrain.Run`. None leaves it to the strategy.
         is_tuned: If False, it trains as written, with the task's own batch size and learning rate.

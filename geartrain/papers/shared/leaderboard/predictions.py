@@ -19,7 +19,7 @@ def full_size_job(method: RankedMethod, job: PredictedJob, network: NamedNetwork
 
 
 def fastest_variant(method: RankedMethod, job: FullSizeJob) -> Measurement:
-    """Return the step of the fastest variant that fits in memory, after the planner has tuned its other options."""
+    """Return the step of the fastest variant that fits in memory, with its other options tuned."""
     found = []
     failure = ""
     for variant in method.variants():

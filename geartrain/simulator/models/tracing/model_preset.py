@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.core.task.meta_model import SkipInitMode
 from geartrain.simulator.capture.trace_errors import explain_trace_errors
 from geartrain.simulator.models.model_trace import ModelTrace
@@ -98,6 +99,18 @@ def language_model_loss(logits: Tensor) -> Tensor:
 def example_image(size: int = 224) -> Callable[[], Tensor]:
     """Return a factory for an example image of shape `(1, 3, size, size)`."""
     return lambda: torch.empty(1, 3, size, size)
+
+
+def check_seq_len(seq_len: int, num_positions: int | None, source: str) -> None:
+    """Raise `ConfigurationError` if a sequence is longer than the model's table of positions. None means no table."""
+    if num_positions is not None and seq_len > num_positions:
+        raise ConfigurationError(
+            "seq_len={} is too long: the model has only {} positions ({})\n  give at most {}",
+            seq_len,
+            f"{num_positions:,}",
+            source,
+            num_positions,
+        )
 
 
 def example_tokens(seq_len: int, **unused_options: Any) -> Tensor:

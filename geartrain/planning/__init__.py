@@ -1,1 +1,0 @@
-"""The planner: chooses batch size, workers, servers, strategy and options, and explains each choice."""

@@ -1,1 +1,0 @@
-"""Parameter sweeps: predict each strategy over one or two axes, and find crossover points."""
