@@ -46,7 +46,7 @@ def main() -> None:
         layer.reset_parameters()
 
     job = geartrain.attach(
-        options.strategy, model, optimizer, schedulers=[scheduler], num_microbatches=options.accumulate
+        model, optimizer, strategy=options.strategy, schedulers=[scheduler], num_microbatches=options.accumulate
     )
     for step in job.steps(options.steps, batch_size=options.batch):
         data = torch.Generator().manual_seed(step)  # the same global batch on all workers

@@ -90,7 +90,7 @@ def attached_loop(ctx, name, checkpoint_file, resume):
         strategy = parse("ddp")
 
     optimizer = build_optimizer(model)
-    with gt.attach(strategy, model, optimizer, ctx) as job:
+    with gt.attach(model, optimizer, strategy=strategy, ctx=ctx) as job:
         stateful = [model, optimizer, job]
         first_step = 0
         if resume:

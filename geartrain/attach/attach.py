@@ -35,11 +35,11 @@ _HINT_PATIENCE_SECONDS = 5.0
 
 
 def attach(
-    strategy: Strategy | str,
     model: nn.Module | Sequence[nn.Module],
     optimizer: Optimizer | Sequence[Optimizer],
-    ctx: Context | None = None,
     *,
+    strategy: Strategy | str | None = None,
+    ctx: Context | None = None,
     schedulers: Sequence[Any] = (),
     scaler: GradScaler | None = None,
     state: Sequence[Any] = (),
@@ -74,9 +74,10 @@ def attach(
     strategies that exchange gradients, only `ddp` accepts sparse ones. Batch norm statistics are not synchronized.
 
     Args:
-        strategy: An attachable strategy, or a string such as "diloco:period=50".
         model: The module or modules that hold every trained parameter. Their state dict keys do not change.
         optimizer: The loop's optimizer, or all of them. If any other updates the model, `RunError` is raised.
+        strategy: An attachable strategy, or a string such as "diloco:period=50". The default is "auto", or "ddp" if
+            only the training library is installed.
         ctx: The context returned by `geartrain.init()`, which is called by default.
         schedulers: The learning rate schedulers. They are part of `job.state_dict()`, and are sent to nodes that join.
         scaler: The loop's `GradScaler`. Each node of an elastic job may have its own, or none.
@@ -97,14 +98,14 @@ def attach(
         StrategyError: If the strategy, model and optimizer are incompatible.
 
     Example:
-        job = attach("auto", model, optimizer, schedulers=[scheduler])
+        job = attach(model, optimizer, schedulers=[scheduler])
         loader = job.shard(loader)
         for epoch in job.epochs(3):
             for inputs, targets in loader:
                 ...  # unchanged
         job.finish()
     """
-    strategy = _resolve_strategy(strategy)
+    strategy = resolve_strategy(strategy)
     if batch_weight is not None and not callable(batch_weight):
         raise StrategyError(
             "batch_weight must be a function that returns this worker's fraction of the global batch, "
@@ -158,7 +159,12 @@ def attach(
     return job
 
 
-def _resolve_strategy(strategy: object) -> Strategy:
+def resolve_strategy(strategy: object) -> Strategy:
+    """Return the strategy that the argument of `attach` stands for."""
+    if strategy is None:
+        from geartrain.strategies import STRATEGY_REGISTRY
+
+        strategy = "auto" if "auto" in STRATEGY_REGISTRY else "ddp"
     if isinstance(strategy, str):
         from geartrain.strategies import parse
 
@@ -252,7 +258,7 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
         raise StrategyError(
             f"the optimizer has {len(foreign_params)} parameter(s) that are not in the model and would not be "
             "synchronized.\n"
-            "  pass all modules: attach(strategy, [first, second], optimizer)"
+            "  pass all modules: attach([first, second], optimizer)"
         )
     if any(obj in ATTACHED_LOOPS for obj in [*optimizers, *parameters]):
         raise StrategyError("a strategy is already attached to this model or optimizer; call job.finish() first")

@@ -620,7 +620,7 @@ class HookDispatcher:
             return
         raise self._make_run_error(
             f"a second optimizer ({type(optimizer).__name__}) updates the model without being attached.\n"
-            "  pass all optimizers: attach(strategy, model, [first, second])"
+            "  pass all optimizers: attach(model, [first, second])"
         )
 
 

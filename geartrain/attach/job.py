@@ -49,6 +49,12 @@ class AttachedJob:
         """The number of steps that the job has completed. It jumps when this node joins or catches up."""
         return self.driver.step
 
+    @property
+    def is_main(self) -> bool:
+        """Whether this process should evaluate, log and save: rank 0, and in an elastic job, that of the main node."""
+        node = self.ctx.elastic
+        return self.ctx.rank == 0 and (node is None or node.is_main)
+
     def register(self, *, schedulers: Sequence[Any] = (), state: Sequence[Any] = ()) -> None:
         """Add objects that were created after `attach`, which describes the arguments. Call before the first step."""
         for item in [*schedulers, *state]:

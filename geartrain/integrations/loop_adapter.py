@@ -68,9 +68,9 @@ class TrainingLoopAdapter:
             schedulers, max_grad_norm: For an elastic job, which compares them between nodes.
         """
         job = attach(
-            self.strategy,
             model,
             optimizers,
+            strategy=self.strategy,
             num_microbatches=num_microbatches,
             skip_unused=self._skip_unused,
             last_backward=last_backward,

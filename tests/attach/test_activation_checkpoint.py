@@ -36,7 +36,7 @@ def make_model():
 def train(ctx, text):
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with gt.attach(parse(text), model, optimizer, ctx):
+    with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
         for step in range(3):
             inputs, targets = data(ctx.rank, step, samples=8)
             optimizer.zero_grad()
@@ -59,7 +59,9 @@ def test_layers_are_recomputed_and_the_weights_and_buffers_stay_the_same(text, m
 def test_a_copy_made_inside_the_block_runs_its_own_layers(duplicate):
     def calls(ctx):
         model = make_model()
-        with gt.attach(gt.DDP(activation_checkpoint="full"), model, torch.optim.SGD(model.parameters()), ctx):
+        with gt.attach(
+            model, torch.optim.SGD(model.parameters()), strategy=gt.DDP(activation_checkpoint="full"), ctx=ctx
+        ):
             other = duplicate(model)
             other(torch.ones(2, 3))
         return model[0].calls, other[0].calls
@@ -71,7 +73,9 @@ def test_a_copy_made_inside_the_block_runs_its_own_layers(duplicate):
 def test_compilation_is_refused():
     def compile_and_run(ctx):
         model = make_model()
-        block = gt.attach(gt.DDP(activation_checkpoint="full"), model, torch.optim.SGD(model.parameters()), ctx)
+        block = gt.attach(
+            model, torch.optim.SGD(model.parameters()), strategy=gt.DDP(activation_checkpoint="full"), ctx=ctx
+        )
         with block, pytest.raises(gt.StrategyError, match="compile"):
             torch.compile(model, backend="eager")(torch.ones(2, 3))
 

@@ -169,7 +169,7 @@ def test_attached_loop_matches_task_worker(name, messages):
         model = task.build_model(ctx.seed)
         optimizer = task.build_optimizer(model)
         batches = task.batches(ctx.rank, workers, 8, seed=3)
-        with geartrain.attach(strategy, model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=strategy, ctx=ctx):
             for _ in range(5 if name == "pipe_sgd" else 4):  # a task applies its late gradient without a fifth step
                 step(model, optimizer, batches.take())
         return list(model.parameters())

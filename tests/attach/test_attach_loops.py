@@ -19,7 +19,7 @@ def test_two_loops_in_one_program():
         pairs = [make_linear_model(ctx), make_linear_model(ctx)]
         with contextlib.ExitStack() as stack:
             for model, optimizer in pairs:
-                stack.enter_context(geartrain.attach(parse(BUCKETS), model, optimizer, ctx))
+                stack.enter_context(geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx))
             first, second = (model for model, _ in pairs)
             for _ in range(2):
                 for _, optimizer in pairs:
@@ -37,7 +37,7 @@ def test_two_loops_in_one_program():
 def test_closure_step_averages_gradients():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx):
 
             def closure():
                 optimizer.zero_grad()
@@ -60,7 +60,7 @@ def test_gradient_scaler_skips_a_step_on_all_workers():
         model, optimizer = make_linear_model(ctx)
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
         weights = []
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx):
             for step in range(3):
                 optimizer.zero_grad()
                 factor = float("inf") if step == 1 and ctx.rank == 1 else 1.0
@@ -81,7 +81,7 @@ def test_gradient_scaler_skips_a_step_on_all_workers():
 def test_early_step_syncs_accumulated_gradients():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, num_microbatches=3):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx, num_microbatches=3):
             for _ in range(2):
                 model(rank_inputs(ctx)).sum().backward()
             optimizer.step()
@@ -95,7 +95,7 @@ def test_last_backward_callback_controls_sync():
         model, optimizer = make_linear_model(ctx)
         ends = iter([False, True, True])
         seen = []
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, last_backward=lambda: next(ends)):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx, last_backward=lambda: next(ends)):
             for steps in (False, True, True):
                 model(rank_inputs(ctx)).sum().backward()
                 seen.append(model.weight.grad.tolist())
@@ -111,7 +111,7 @@ def test_last_backward_callback_controls_sync():
 def test_worker_without_gradients_stays_in_sync():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx):
             for step in range(2):
                 optimizer.zero_grad()
                 if step == 0 or ctx.rank == 0:
@@ -127,7 +127,7 @@ def test_worker_without_gradients_stays_in_sync():
 def test_a_step_before_the_first_backward_does_nothing():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx):
             optimizer.step()
             return [p.grad for p in model.parameters()]
 
@@ -159,7 +159,7 @@ def test_activation_checkpointing_gives_correct_gradients(reentrant, spare):
         model = CheckpointedBlocks(reentrant, spare)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         found = []
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx):
             for _ in range(2):
                 optimizer.zero_grad()
                 model(rank_inputs(ctx)).square().sum().backward()
@@ -194,7 +194,7 @@ class SharedCheckpointedLayer(nn.Module):
 def test_a_parameter_inside_and_outside_of_a_reentrant_checkpoint(spare):
     def main(ctx):
         model = SharedCheckpointedLayer(spare)
-        with geartrain.attach(parse(BUCKETS), model, torch.optim.SGD(model.parameters()), ctx):
+        with geartrain.attach(model, torch.optim.SGD(model.parameters()), strategy=parse(BUCKETS), ctx=ctx):
             model(rank_inputs(ctx)).backward()
         return model.layer.weight.grad.tolist()
 
@@ -208,7 +208,7 @@ def test_a_parameter_inside_and_outside_of_a_reentrant_checkpoint(spare):
 def test_unannounced_sparse_gradients_raise():
     def main(ctx):
         model = nn.Embedding(4, 2)
-        with geartrain.attach(parse(BUCKETS), model, torch.optim.SGD(model.parameters()), ctx):
+        with geartrain.attach(model, torch.optim.SGD(model.parameters()), strategy=parse(BUCKETS), ctx=ctx):
             nn.functional.embedding(torch.tensor([1]), model.weight, sparse=True).sum().backward()
 
     with pytest.raises(RunError, match="sparse=False"):
@@ -219,7 +219,7 @@ def test_unfreezing_parameter_inside_block_raises():
     def main(ctx):
         model = Net()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx):
             model.frozen.requires_grad_(True)
             model(torch.ones(1, 3)).sum().backward()
             optimizer.step()
@@ -234,7 +234,7 @@ def test_backward_after_failed_backward_raises_with_multiple_workers(workers):
         model, optimizer = make_linear_model(ctx)
         hidden = torch.ones(2, 3, requires_grad=True)
         hidden.register_hook(lambda gradient: 1 / 0)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, num_microbatches=2):
+        with geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx, num_microbatches=2):
             with pytest.raises(ZeroDivisionError):
                 model(hidden).sum().backward()
             optimizer.zero_grad()
@@ -252,14 +252,17 @@ def test_backward_after_failed_backward_raises_with_multiple_workers(workers):
 def test_error_removes_hooks_and_allows_reattach():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with contextlib.suppress(ZeroDivisionError), geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
+        with (
+            contextlib.suppress(ZeroDivisionError),
+            geartrain.attach(model, optimizer, strategy=parse(BUCKETS), ctx=ctx),
+        ):
             assert count_hooks(model, optimizer) == 4
             raise ZeroDivisionError
         after = count_hooks(model, optimizer)
-        with geartrain.attach(parse("ddp:exchange=ring"), model, optimizer, ctx) as job:
+        with geartrain.attach(model, optimizer, strategy=parse("ddp:exchange=ring"), ctx=ctx) as job:
             assert job.step_hooks.state_dict() == {}
             with pytest.raises(StrategyError, match="already attached"):
-                geartrain.attach(parse("ddp"), model, optimizer, ctx).__enter__()
+                geartrain.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx).__enter__()
         with pytest.raises(StrategyError, match="has ended"):
             job.state_dict()
         return after, count_hooks(model, optimizer)
@@ -271,7 +274,7 @@ def assert_attach_raises(match, strategy="ddp", *, model=None, optimizer=None, e
     def main(ctx):
         mine = nn.Linear(3, 1) if model is None else model(ctx)
         step = torch.optim.SGD(mine.parameters(), lr=0.1) if optimizer is None else optimizer(mine)
-        with geartrain.attach(parse(strategy), mine, step, ctx, **options):
+        with geartrain.attach(mine, step, strategy=parse(strategy), ctx=ctx, **options):
             pass
 
     with pytest.raises(error, match=match):

@@ -22,7 +22,7 @@ def test_a_saved_step_method_raises_if_strategy_owns_step(strategy):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
         step = optimizer.step
-        with geartrain.attach(strategy, model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=strategy, ctx=ctx):
             step()
 
     with pytest.raises(RunError, match="saved before attach"):
@@ -33,7 +33,7 @@ def test_a_saved_step_method_raises_if_strategy_owns_step(strategy):
 def test_second_optimizer_on_same_parameters_raises(strategy):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse(strategy), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(strategy), ctx=ctx):
             run_steps(ctx, model, torch.optim.Adam(model.parameters()))
 
     with pytest.raises(RunError, match=r"\(Adam\)"):
@@ -51,7 +51,7 @@ def test_unrelated_and_nested_optimizers_are_allowed():
         model, _ = make_linear_model(ctx)
         other, its = make_linear_model(ctx)
         optimizer = Nested(model.parameters(), lr=0.5)
-        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx):
             run_steps(ctx, other, its)
             run_steps(ctx, model, optimizer)
         return model.weight.tolist()
@@ -74,7 +74,7 @@ def test_nested_super_steps_count_as_one_step():
         for kind, rate in ((torch.optim.SGD, 0.5), (DoubleStepSGD, 0.25)):
             model, _ = make_linear_model(ctx)
             optimizer = kind(model.parameters(), lr=rate)
-            with geartrain.attach(parse("diloco:period=2"), model, optimizer, ctx):
+            with geartrain.attach(model, optimizer, strategy=parse("diloco:period=2"), ctx=ctx):
                 run_steps(ctx, model, optimizer, steps=3)
             found.append(model.weight.tolist())
         return found
@@ -87,7 +87,7 @@ def assert_change_raises(change, match):
     def main(ctx):
         model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx):
             run_steps(ctx, model, optimizer)
             change(model, optimizer)
             run_steps(ctx, model, optimizer)
@@ -109,7 +109,7 @@ def test_changing_trainable_parameters_raises():
 def test_manually_assigned_gradients_are_synced():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx):
             for _ in range(2):
                 parameters = list(model.parameters())
                 found = torch.autograd.grad(model(rank_inputs(ctx)).sum(), parameters)
@@ -124,10 +124,10 @@ def test_manually_assigned_gradients_are_synced():
 def test_optimizer_can_be_attached_again_after_the_job():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach("dpsgd", model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy="dpsgd", ctx=ctx):
             run_steps(ctx, model, optimizer)
         assert "step" not in vars(optimizer)
-        with geartrain.attach("ddp", model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy="ddp", ctx=ctx):
             run_steps(ctx, model, optimizer)
         return model.weight.tolist()
 
@@ -138,7 +138,7 @@ def test_optimizer_can_be_attached_again_after_the_job():
 def test_a_finished_job_cannot_be_used():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach("ddp", model, optimizer, ctx) as job:
+        with geartrain.attach(model, optimizer, strategy="ddp", ctx=ctx) as job:
             run_steps(ctx, model, optimizer)
             job.finish()
         with pytest.raises(StrategyError, match="has ended"), job:
@@ -152,7 +152,9 @@ def test_a_finished_job_cannot_be_used():
 def test_mismatched_optimizers_across_workers_raise():
     def rates(ctx):
         model, _ = make_linear_model(ctx)
-        with geartrain.attach(parse("ddp"), model, torch.optim.SGD(model.parameters(), lr=1.0 + ctx.rank), ctx):
+        with geartrain.attach(
+            model, torch.optim.SGD(model.parameters(), lr=1.0 + ctx.rank), strategy=parse("ddp"), ctx=ctx
+        ):
             pass
 
     def trained(ctx):
@@ -160,7 +162,7 @@ def test_mismatched_optimizers_across_workers_raise():
         optimizer = torch.optim.Adam(model.parameters())
         if ctx.rank == 0:
             run_steps(ctx, model, optimizer)
-        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx):
             pass
 
     for main in (rates, trained):
@@ -173,7 +175,7 @@ def test_optimizer_state_is_broadcast_from_worker_0():
         model, _ = make_linear_model(ctx)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
         run_steps(ctx, model, optimizer)  # with other gradients on each worker
-        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx):
             run_steps(ctx, model, optimizer)
         return model.weight.tolist()
 
@@ -184,7 +186,7 @@ def test_optimizer_state_is_broadcast_from_worker_0():
 def run_with_batch_weights(ask, workers=2):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse("ddp"), model, optimizer, ctx, batch_weight=lambda: ask(ctx.rank)):
+        with geartrain.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx, batch_weight=lambda: ask(ctx.rank)):
             run_steps(ctx, model, optimizer)
         return model.weight.grad.tolist()
 
@@ -207,7 +209,7 @@ def test_invalid_batch_weights_raise(weights, message):
 
 def test_non_callable_batch_weight_raises():
     with pytest.raises(StrategyError, match=r"batch_weight.* 0\.0"):
-        geartrain.attach(parse("ddp"), nn.Linear(1, 1), None, None, batch_weight=0.0)
+        geartrain.attach(nn.Linear(1, 1), None, strategy=parse("ddp"), ctx=None, batch_weight=0.0)
 
 
 def test_batch_weight_is_called_once_per_step():

@@ -33,7 +33,7 @@ def train_with_scaler(ctx, text, *, enabled=True, fused=False, overflow_step=Non
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, fused=fused)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=1, enabled=enabled)
-    with gt.attach(parse(text), model, optimizer, ctx):
+    with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
         for step in range(6):
             optimizer.zero_grad()
             loss = loss_of(model, ctx, step)
@@ -96,7 +96,7 @@ def test_a_rollback_stays_if_no_gradient_follows(text, how, load_step, tmp_path)
         model = make_model()
         saved = copy.deepcopy(model)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for step in range(14):
                 if step == 4:
                     common = weights(model)
@@ -119,7 +119,7 @@ def test_workers_agree_again_after_one_has_loaded_weights(text):
     def main(ctx):
         model = make_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for step in range(9):
                 if (step, ctx.rank) == (5, 1):
                     model[2].reset_parameters()
@@ -135,7 +135,7 @@ def test_a_loop_that_keeps_resetting_the_strategy_is_told():
     def main(ctx):
         model = make_model()
         optimizer = torch.optim.SGD(model.parameters())
-        with gt.attach(gt.DiLoCo(period=2), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=gt.DiLoCo(period=2), ctx=ctx):
             for step in range(10):
                 loss_of(model, ctx, step).backward()
                 optimizer.step()
@@ -164,7 +164,11 @@ def test_constraints_on_the_weights_train_as_in_plain_pytorch(edit):
         model = make_model()
         constrain(model)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-        with plain_diloco(model, optimizer) if is_plain else gt.attach(gt.DiLoCo(period=4), model, optimizer, ctx):
+        with (
+            plain_diloco(model, optimizer)
+            if is_plain
+            else gt.attach(model, optimizer, strategy=gt.DiLoCo(period=4), ctx=ctx)
+        ):
             for step in range(16):
                 optimizer.zero_grad()
                 loss_of(model, ctx, step).backward()

@@ -17,7 +17,7 @@ from tests.script_nodes import run_nodes, with_two_workers_on_second_node
 from tests.trainer.example_loops import ROWS, SCRIPTS, Unattached, epoch_loop, gan, scaled_loop
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
-attach_ddp = partial(gt.attach, "ddp")
+attach_ddp = partial(gt.attach, strategy="ddp")
 
 
 def assert_all_equal(nodes, expected):
@@ -54,7 +54,7 @@ def test_only_one_node_scales_its_loss(job_server, tmp_path):
 def test_other_strategies_end_with_one_model(script, strategy, job_server, tmp_path):
     def run(node):
         node.seconds_per_sample = 0.02
-        return script(partial(gt.attach, strategy), node.on_batch)
+        return script(partial(gt.attach, strategy=strategy), node.on_batch)
 
     first, second = run_nodes(run, job_server, tmp_path)
     assert second.rows
@@ -91,7 +91,7 @@ def fit_mean(node, loader, epochs, plateau=False, **options):
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.5)
     scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
-    with gt.attach("ddp", model, optimizer, schedulers=[scheduler]) as job:
+    with gt.attach(model, optimizer, strategy="ddp", schedulers=[scheduler]) as job:
         loader = job.shard(loader, **options)
         for epoch in job.epochs(epochs):
             for values in loader:
@@ -161,7 +161,7 @@ def test_a_node_that_replays_a_large_state_gets_a_share(job_server, tmp_path):
     def script(node):
         def attach(model, optimizers, **options):
             large = torch.nn.Linear(400, 400)
-            return gt.attach("diloco:period=3", [model, large], optimizers, **options)
+            return gt.attach([model, large], optimizers, strategy="diloco:period=3", **options)
 
         node.seconds_per_sample = 0.03
         return epoch_loop(attach, node.on_batch)
@@ -177,7 +177,7 @@ def descend(node, decay, overflow_step=None, max_norm=None):
     torch.nn.init.zeros_(model.bias)
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     scaler = torch.amp.GradScaler("cpu", enabled=overflow_step is not None)
-    with gt.attach("local_sgd:period=2", model, optimizer) as job:
+    with gt.attach(model, optimizer, strategy="local_sgd:period=2") as job:
         loader = job.shard(DataLoader(range(60), 10))
         for _ in job.epochs(2):
             optimizer.param_groups[0]["lr"] *= 0.5
@@ -234,7 +234,7 @@ def test_a_schedule_that_lags_under_period_seconds_evicts_nobody(job_server, tmp
         node.seconds_per_sample = 0.2 * node.index
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), 1.0)
-        with gt.attach("local_sgd:period=4,period_seconds=0.1", model, optimizer) as job:
+        with gt.attach(model, optimizer, strategy="local_sgd:period=4,period_seconds=0.1") as job:
             for _ in job.steps(20):
                 node.on_batch(job, torch.zeros(1))
                 optimizer.zero_grad()

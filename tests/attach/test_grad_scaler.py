@@ -56,7 +56,7 @@ def train(gradients, *, scale=8, unscale=False, enabled=True, num_microbatches=1
         nn.init.zeros_(model.weight)
         sgd = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
         scaler = GradScaler("cpu", init_scale=scale, growth_interval=2, enabled=enabled)
-        with gt.attach(recording(**options), model, sgd, ctx, num_microbatches=num_microbatches) as job:
+        with gt.attach(model, sgd, strategy=recording(**options), ctx=ctx, num_microbatches=num_microbatches) as job:
             for index, gradient in enumerate(gradients):
                 if index == load_before:
                     job.load_state_dict({})
@@ -111,7 +111,7 @@ def test_other_optimizers_are_stepped_as_usual_and_the_methods_are_restored():
         other = nn.Parameter(torch.zeros(1))
         optimizer = torch.optim.SGD([other], lr=1)
         scaler = GradScaler("cpu")
-        with gt.attach(gt.DDP(), model, torch.optim.SGD(model.parameters()), ctx):
+        with gt.attach(model, torch.optim.SGD(model.parameters()), strategy=gt.DDP(), ctx=ctx):
             scaler.scale(3 * other.sum()).backward()
             scaler.step(optimizer)
         return other.item()
@@ -128,7 +128,7 @@ def test_scaler_of_another_model_is_not_taken_for_that_of_the_loop():
         other = GradScaler("cpu", init_scale=32)
         for scaler in (own, None):
             optimizer = torch.optim.SGD(model.parameters())
-            with gt.attach(recording(), model, optimizer, ctx) as job:
+            with gt.attach(model, optimizer, strategy=recording(), ctx=ctx) as job:
                 for _ in range(2):
                     if scaler:
                         loss = scaler.scale(model.weight.sum())
@@ -155,7 +155,7 @@ def test_gradients_that_fired_no_hook_are_synchronized_before_the_step():
     def main(ctx):
         model = nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters())
-        with gt.attach(recording(), model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy=recording(), ctx=ctx) as job:
             model.weight.grad = torch.ones(1, 1)
             optimizer.step()
             return job.step_hooks.calls[:2]

@@ -20,7 +20,7 @@ ctx = gt.init()
 for strategy in (gt.DiLoCo(period=2), gt.DDP(delay=1)):  # without a delay, a single worker would need no hooks
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with gt.attach(strategy, model, optimizer, ctx) as job:
+    with gt.attach(model, optimizer, strategy=strategy, ctx=ctx) as job:
         for inputs in job.shard(torch.utils.data.DataLoader(torch.ones(8, 4), 2)):
             optimizer.zero_grad()
             model(inputs).sum().backward()

@@ -34,14 +34,14 @@ from tests.trainer.loops import run
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_ddp_equals_the_unmodified_script(name, workers):
     expected = SCRIPTS[name](Unattached)
-    for result in run(lambda ctx: SCRIPTS[name](partial(gt.attach, "ddp")), workers):
+    for result in run(lambda ctx: SCRIPTS[name](partial(gt.attach, strategy="ddp")), workers):
         torch.testing.assert_close(result, expected)
 
 
 @pytest.mark.parametrize("strategy", ["diloco:period=4", "diloco:period=4,delay=2", "ddp:codec=bf16"])
 @pytest.mark.parametrize("script", [epoch_loop, gan])
 def test_workers_with_two_optimizers_end_with_one_model(script, strategy):
-    first, second = run(lambda ctx: script(partial(gt.attach, strategy)))
+    first, second = run(lambda ctx: script(partial(gt.attach, strategy=strategy)))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
 
 
@@ -54,7 +54,7 @@ def test_under_auto_the_faster_worker_takes_more():
             sizes.append(len(rows))
             ctx.clock.sleep(len(rows) * (1 + 2 * ctx.rank))
 
-        return epoch_loop(partial(gt.attach, "auto"), on_batch), sizes[-2]
+        return epoch_loop(partial(gt.attach, strategy="auto"), on_batch), sizes[-2]
 
     (result, fast), (_, slow) = run(main)
     assert (fast, slow) == (9, 3)
@@ -68,7 +68,7 @@ def test_under_auto_a_fixed_cluster_divides_its_batch_once(slowdown, shares):
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         sizes = []
-        with gt.attach("auto:exact=true", model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy="auto:exact=true", ctx=ctx) as job:
             for inputs in job.shard(torch.utils.data.DataLoader(torch.ones(6000, 1), batch_size=100)):
                 slow_rank = 1 if job.step < 10 else 0
                 ctx.clock.sleep(len(inputs) * (slowdown if ctx.rank == slow_rank else 1))
@@ -109,7 +109,7 @@ def test_each_sample_has_the_weight_that_it_has_in_one_process(sizes, nodes, spl
 def start(strategy="ddp"):
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
-    return model, optimizer, gt.attach(strategy, model, optimizer)
+    return model, optimizer, gt.attach(model, optimizer, strategy=strategy)
 
 
 def take_step(model, optimizer, rows):
@@ -167,7 +167,7 @@ def test_local_data_counts_by_its_size():
     def main(ctx):
         model = nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), 0.5)
-        with gt.attach("ddp", model, optimizer) as job:
+        with gt.attach(model, optimizer, strategy="ddp") as job:
             for values in job.shard(DataLoader(torch.ones(10) if ctx.rank else torch.zeros(70), 10), local=True):
                 optimizer.zero_grad()
                 (model.bias - values).square().mean().backward()
@@ -181,7 +181,7 @@ def test_local_data_counts_by_its_size():
 @pytest.mark.parametrize("strategy", ["ddp", "local_sgd:period=1"])
 def test_a_summed_loss_with_unequal_shares_equals_the_unmodified_script(strategy, accumulate):
     def main(ctx):
-        return summed_loop(partial(gt.attach, strategy), accumulate=accumulate, max_share=[3, 9][ctx.rank])
+        return summed_loop(partial(gt.attach, strategy=strategy), accumulate=accumulate, max_share=[3, 9][ctx.rank])
 
     for result in run(main):
         torch.testing.assert_close(result, summed_loop(Unattached, accumulate=accumulate))
@@ -207,7 +207,7 @@ def test_local_updates_treat_a_sum_as_the_mean_times_the_global_batch_size(local
 def test_an_optimizer_that_is_not_attached_is_an_error():
     def main(ctx):
         model = nn.Linear(4, 1)
-        with gt.attach("diloco", model, torch.optim.SGD([model.weight])):
+        with gt.attach(model, torch.optim.SGD([model.weight]), strategy="diloco"):
             take_step(model, torch.optim.SGD([model.bias]), [0])
 
     with pytest.raises(GeartrainError, match="without being attached"):

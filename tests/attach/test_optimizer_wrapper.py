@@ -61,7 +61,7 @@ def test_wrapper_routes_step_through_strategy():
         model, optimizer = make_linear_model(ctx)
         before = optimizer.state_dict()
         early = torch.optim.lr_scheduler.StepLR(optimizer, 10)
-        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as job:
+        with geartrain.attach(model, optimizer, strategy=SkippingStrategy(), ctx=ctx) as job:
             scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
             weights, running = [], job.step_hooks
             for _ in range(4):
@@ -86,7 +86,7 @@ def test_wrapper_works_with_grad_scaler():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
-        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as job:
+        with geartrain.attach(model, optimizer, strategy=SkippingStrategy(), ctx=ctx) as job:
             for _ in range(2):
                 optimizer.zero_grad()
                 scaler.scale(model(rank_inputs(ctx)).sum()).backward()

@@ -42,7 +42,7 @@ def take_steps(ctx, model, optimizer, num_steps, loss_factor=1.0):
 def test_loaded_weights_stay_if_no_gradient_follows(text, num_before, num_after):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             take_steps(ctx, model, optimizer, num_before)
             model.load_state_dict(WEIGHTS)
             take_steps(ctx, model, optimizer, num_after, loss_factor=0.0)
@@ -55,7 +55,7 @@ def test_loaded_weights_stay_if_no_gradient_follows(text, num_before, num_after)
 def test_weights_that_one_worker_swaps_and_restores_change_nothing(text):
     def main(ctx, swaps):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for _ in range(2):
                 take_steps(ctx, model, optimizer, 3)
                 if swaps and ctx.rank == 0:
@@ -70,7 +70,7 @@ def test_weights_that_one_worker_swaps_and_restores_change_nothing(text):
 def test_return_to_a_whole_checkpoint_repeats_the_steps():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(gt.DiLoCo(period=2), model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy=gt.DiLoCo(period=2), ctx=ctx) as job:
             take_steps(ctx, model, optimizer, 3)
             saved_model = copy.deepcopy(model)
             state = copy.deepcopy(job.state_dict())
@@ -90,7 +90,7 @@ def test_overflow_skips_only_its_own_step(text):
         model = nn.Linear(16, 16, bias=False)
         optimizer = torch.optim.SGD(model.parameters())
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for step in range(4):
                 value = float("inf") if step == 1 and ctx.rank == 1 else 1.0
                 optimizer.zero_grad()
@@ -107,7 +107,7 @@ def test_overflow_skips_only_its_own_step(text):
 def test_unannounced_accumulation_warns_if_it_changes_the_result(text, announced, warns, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx, num_microbatches=announced):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx, num_microbatches=announced):
             for index in range(4):
                 model(rank_inputs(ctx)).sum().backward()
                 if index % 2:
@@ -122,7 +122,7 @@ def test_unannounced_accumulation_warns_if_it_changes_the_result(text, announced
 def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
     def main(ctx, text):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for _ in range(2):
                 optimizer.zero_grad(set_to_none)
                 model(rank_inputs(ctx)).sum().backward()
@@ -137,7 +137,7 @@ def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
 def test_assigning_the_data_of_a_gradient_is_like_changing_it_in_place(text, set_to_none):
     def main(ctx, assigns):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for _ in range(4):
                 optimizer.zero_grad(set_to_none)
                 model(rank_inputs(ctx)).sum().backward()
@@ -159,7 +159,7 @@ def test_a_weight_that_a_hook_computes_trains_as_with_ddp(text, reparametrize):
         model, _ = make_linear_model(ctx)
         reparametrize(model)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for _ in range(3):
                 optimizer.zero_grad()
                 model(rank_inputs(ctx)).square().mean().backward()
@@ -173,7 +173,7 @@ def test_a_weight_that_a_hook_computes_trains_as_with_ddp(text, reparametrize):
 def test_replicas_that_differ_cause_a_warning(loading_ranks, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(gt.DDP(), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=gt.DDP(), ctx=ctx):
             if ctx.rank in loading_ranks:
                 model.load_state_dict(WEIGHTS)
             take_steps(ctx, model, optimizer, 100)
@@ -186,7 +186,7 @@ def test_a_line_search_on_each_workers_own_loss_is_refused():
     def main(ctx):
         model, _ = make_linear_model(ctx)
         optimizer = torch.optim.LBFGS(model.parameters(), line_search_fn="strong_wolfe")
-        with gt.attach(gt.DDP(), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=gt.DDP(), ctx=ctx):
             pass
 
     with pytest.raises(StrategyError, match="LBFGS"):
@@ -196,7 +196,7 @@ def test_a_line_search_on_each_workers_own_loss_is_refused():
 def test_converting_the_model_is_refused():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse("dear"), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse("dear"), ctx=ctx):
             model.double()(rank_inputs(ctx).double()).sum().backward()
 
     with pytest.raises(RunError, match="was converted"):
@@ -207,7 +207,7 @@ def test_converting_the_model_is_refused():
 def test_discarding_part_of_a_step_warns(num_discarded, warns, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse("top_k"), model, optimizer, ctx, num_microbatches=2):
+        with gt.attach(model, optimizer, strategy=parse("top_k"), ctx=ctx, num_microbatches=2):
             for num_passes in (num_discarded, 2):
                 optimizer.zero_grad()
                 for _ in range(num_passes):

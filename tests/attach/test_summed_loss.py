@@ -42,7 +42,7 @@ def test_the_job_refuses_a_sum_until_the_reduction_is_declared():
     def train(reduction):
         model = nn.Linear(3, 1)
         optimizer = torch.optim.SGD(model.parameters())
-        with gt.attach("ddp", model, optimizer) as job:
+        with gt.attach(model, optimizer, strategy="ddp") as job:
             for _ in job.steps(1, batch_size=8, loss_reduction=reduction):
                 model(torch.ones(len(job.share), 3)).sum().backward()
                 optimizer.step()

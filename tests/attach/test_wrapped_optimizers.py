@@ -58,7 +58,7 @@ def weights(wrap, strategy, backwards):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
         given = wrap(optimizer)
-        with geartrain.attach(parse(strategy), model, given, ctx, num_microbatches=backwards):
+        with geartrain.attach(model, given, strategy=parse(strategy), ctx=ctx, num_microbatches=backwards):
             assert given is given
             for _ in range(4):
                 given.zero_grad()

@@ -27,7 +27,7 @@ def sgd(model):
 
 def run_attached_steps(ctx, given, called, optimizer=None, strategy="diloco:period=2", between=lambda model: None):
     optimizer = optimizer or sgd(given)
-    with geartrain.attach(parse(strategy), given, optimizer, ctx):
+    with geartrain.attach(given, optimizer, strategy=parse(strategy), ctx=ctx):
         for _ in range(2):
             optimizer.zero_grad()
             called(rank_inputs(ctx)).square().sum().backward()
@@ -106,7 +106,7 @@ def test_already_wrapped_model_raises(wrap, named):
 def test_wrapping_inside_block_raises():
     def main(ctx):
         model = net()
-        with geartrain.attach(parse("ddp"), model, sgd(model), ctx):
+        with geartrain.attach(model, sgd(model), strategy=parse("ddp"), ctx=ctx):
             nn.Sequential(model)  # not a parallel wrapper
             DistributedDataParallel(model)
 

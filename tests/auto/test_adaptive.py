@@ -150,7 +150,7 @@ def run_loop(strategy, cluster, steps, *, is_iid, seconds):
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
         batches = own_rows(ctx.rank, 2, is_iid).split(8)
-        with gt.attach(strategy, model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy=strategy, ctx=ctx) as job:
             for step in job.steps(steps):
                 ctx.clock.sleep(seconds)
                 optimizer.zero_grad()
@@ -199,7 +199,7 @@ def test_an_elastic_loop_that_gains_nothing_from_a_second_node_leaves_it_on_stan
     def main(ctx, model):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         num_steps = 0
-        with gt.attach("auto", model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy="auto", ctx=ctx) as job:
             for inputs, labels in job.shard(DataLoader(TensorDataset(INPUTS[:480], LABELS[:480]), batch_size=16)):
                 optimizer.zero_grad()
                 F.cross_entropy(model(inputs), labels).backward()

@@ -46,7 +46,7 @@ def test_a_short_loop_that_loads_its_own_batches_exchanges_gradients(batch_size,
     def main(ctx):
         model = mlp()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with gt.attach("auto", model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy="auto", ctx=ctx) as job:
             for step in job.steps(400, batch_size=batch_size):
                 ctx.clock.sleep(0.001)
                 optimizer.zero_grad()

@@ -53,7 +53,7 @@ def descend_on_node(node, strategy, epochs=3):
     StepTimer.wait = 4e-5
     SpeedMeter.speed = BATCH / 2e-4
     logging.getLogger("geartrain").addHandler(logging.FileHandler("log"))
-    job, bias, steps = descend(partial(gt.attach, strategy), node, epochs)
+    job, bias, steps = descend(partial(gt.attach, strategy=strategy), node, epochs)
     return job.step_hooks.forecast, bias, steps
 
 
@@ -118,5 +118,5 @@ def test_the_period_of_a_lone_node_ends_three_steps_after_a_join(job_server, tmp
 
 
 def test_a_gan_stays_exact(job_server, tmp_path):
-    for node in run_nodes(lambda node: gan(partial(gt.attach, "auto"), node.on_batch), job_server, tmp_path):
+    for node in run_nodes(lambda node: gan(partial(gt.attach, strategy="auto"), node.on_batch), job_server, tmp_path):
         torch.testing.assert_close(node.result, gan(Unattached))

@@ -20,7 +20,7 @@ def train(strategy, cluster, steps, saved=None, seconds=(0.01, 0.01)):
         with fork_rng(0):
             model = mlp()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        with gt.attach(strategy, model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy=strategy, ctx=ctx) as job:
             parts = (model, optimizer, job)
             if saved:
                 for part, state in zip(parts, saved[ctx.rank][2], strict=True):

@@ -197,7 +197,7 @@ def run_attached(strategy, workers, device):
         return loss
 
     optimizer = task.build_optimizer(model)
-    with geartrain.attach(strategy, model, optimizer, ctx):
+    with geartrain.attach(model, optimizer, strategy=strategy, ctx=ctx):
         for _ in range(STEPS):
             batch = batches.take().to(ctx.device)
             optimizer.step(closure)

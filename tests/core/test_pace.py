@@ -217,7 +217,7 @@ def own_loop(ctx, text, steps, *, stop=None, saved=None, shares=True, **attach_o
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.05, total_steps=steps, cycle_momentum=False)
     rates = {}
     state = None
-    with gt.attach(parse(text), model, optimizer, ctx, **attach_options) as job:
+    with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx, **attach_options) as job:
         parts = [model, optimizer, scheduler, job]
         if shares:
             job.register(schedulers=[scheduler])
@@ -266,7 +266,7 @@ def test_own_loops_that_would_hang_or_lose_their_schedule_are_refused():
     def counting_loop(ctx):
         model = build()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for _ in range(3):
                 model(INPUTS).sum().backward()
                 optimizer.step()

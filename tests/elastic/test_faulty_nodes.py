@@ -70,7 +70,7 @@ def run_job(strategy, fault, num_nodes=2, steps=STEPS, initial_scale=None):
         loop = Loop(index, model, make_optimizer(model))
         scaler = torch.amp.GradScaler("cpu", initial_scale or 1, enabled=bool(index and initial_scale))
         try:
-            with gt.attach(strategy, model, loop.optimizer, ctx, scaler=scaler) as job:
+            with gt.attach(model, loop.optimizer, strategy=strategy, ctx=ctx, scaler=scaler) as job:
                 for loop.step in job.steps(steps):
                     ctx.elastic._protocol._min_nodes = 1  # they start together, but one may go on alone
                     loop.is_senior = ctx.elastic.record.members[0].id == ctx.elastic.id

@@ -168,7 +168,7 @@ def run_loop(script, strategy, device, invite):
         optimizer = torch.optim.AdamW(model.parameters(), lr=lr, fused=on_gpu, capturable=on_gpu)
         running = RunningLoss(device)
         batches = SAMPLES.to(device).split(BATCH)  # a copy in each step would wait for the stream
-        with gt.attach(strategy, model, optimizer, ctx, state=[running]) as job:
+        with gt.attach(model, optimizer, strategy=strategy, ctx=ctx, state=[running]) as job:
             for step in job.steps(STEPS, batch_size=BATCH):
                 optimizer.zero_grad()
                 value = loss(model, torch.stack([batches[step][row] for row in job.share]))

@@ -58,7 +58,7 @@ def plain(tracer, strategy, out):
         fully_shard(model, mesh=ctx.mesh(("shard", ctx.num_workers)))
     optimizer = build_optimizer(model)
     scheduler = build_scheduler(optimizer)
-    with gt.attach(strategy, model, optimizer, ctx, schedulers=[scheduler]) as job:
+    with gt.attach(model, optimizer, strategy=strategy, ctx=ctx, schedulers=[scheduler]) as job:
         for step in job.steps(STEPS, batch_size=BATCH):
             optimizer.zero_grad()
             loss(model, [values[job.share] for values in load_batch(step)]).backward()

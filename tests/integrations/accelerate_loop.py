@@ -26,7 +26,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
     optimizer, data, schedule = accelerator.prepare(optimizer, data, schedule)
     block = nullcontext()
     if strategy != "torch-ddp":
-        block = geartrain.attach(strategy, model, optimizer)
+        block = geartrain.attach(model, optimizer, strategy=strategy)
     state, losses, first = folder / f"{accelerator.process_index}.pt", [], 0
     with block as job:
         if checkpoint:

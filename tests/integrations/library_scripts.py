@@ -189,7 +189,7 @@ def accelerate_loop(node):
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     loader = DataLoader(range(ROWS), 12, shuffle=True)
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
-    job = gt.attach("ddp", model, optimizer, schedulers=[scheduler]) if node else Unattached()
+    job = gt.attach(model, optimizer, strategy="ddp", schedulers=[scheduler]) if node else Unattached()
     loader = job.shard(loader)
     for _ in job.epochs(4):
         for rows in loader:

@@ -57,7 +57,7 @@ def weights(model):
 def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
     def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
-        with geartrain.attach(parse(strategy), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(strategy), ctx=ctx):
             run_steps(model, optimizer, ctx, range(5))
         expected = weights(model)
 

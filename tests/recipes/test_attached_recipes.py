@@ -90,7 +90,7 @@ def train_attached(name, text):
     def main(ctx):
         @contextlib.contextmanager
         def wrap(model, optimizer, num_microbatches=1):
-            with gt.attach(parse(text), model, optimizer, ctx, num_microbatches=num_microbatches) as job:
+            with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx, num_microbatches=num_microbatches) as job:
                 keeps_gradients.append(job.step_hooks.consumes_gradients)
                 yield model, optimizer
 

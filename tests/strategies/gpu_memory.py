@@ -57,7 +57,7 @@ def _peak(model, module, strategy, ctx):
     torch.cuda.reset_peak_memory_stats()
     torch.cuda.reset_peak_host_memory_stats()
     optimizer = build_optimizer(module)
-    with gt.attach(strategy, module, optimizer, ctx) if strategy else contextlib.nullcontext() as job:
+    with gt.attach(module, optimizer, strategy=strategy, ctx=ctx) if strategy else contextlib.nullcontext() as job:
         count = parse(strategy).steps_per_period + 2 if strategy else 2
         for _ in job.steps(count, batch_size=4) if job else range(count):
             optimizer.zero_grad()

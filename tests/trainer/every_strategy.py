@@ -29,7 +29,7 @@ def train(ctx, strategy):
         loss.backward()
         return loss
 
-    with geartrain.attach(strategy, model, optimizer, ctx):
+    with geartrain.attach(model, optimizer, strategy=strategy, ctx=ctx):
         before = closure().item()
         for _ in range(40):
             optimizer.step(closure)

@@ -134,10 +134,10 @@ class UserLoop:
             return contextlib.nullcontext()
         weight = (lambda: batch_fraction(ctx.rank, ctx.num_workers)) if self.weighted else None
         return geartrain.attach(
-            parse(self.strategy),
             model,
             optimizer,
-            ctx,
+            strategy=parse(self.strategy),
+            ctx=ctx,
             num_microbatches=self.num_microbatches,
             batch_weight=weight,
             skip_unused=self.skip_unused,

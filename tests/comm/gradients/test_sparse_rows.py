@@ -133,7 +133,7 @@ def own_loop(ctx, make_model, make_optimizer, wraps):
     model = make_model()
     optimizer = make_optimizer(model)
     forward = DistributedDataParallel(model, process_group=ctx.workers) if wraps else model
-    with contextlib.nullcontext() if wraps else gt.attach(parse("ddp"), model, optimizer, ctx):
+    with contextlib.nullcontext() if wraps else gt.attach(model, optimizer, strategy=parse("ddp"), ctx=ctx):
         for batch in TOKENS.split(8):
             optimizer.zero_grad()
             loss(forward, [batch.chunk(2)[ctx.rank]]).backward()
@@ -164,7 +164,7 @@ def test_traffic_does_not_grow_with_the_table():
 def test_gradient_is_the_mean_of_the_touched_rows():
     def main(ctx):
         model = nn.ModuleList([table(), table()])
-        with gt.attach(parse("ddp"), model, sparse_adam(model), ctx, skip_unused=True):
+        with gt.attach(model, sparse_adam(model), strategy=parse("ddp"), ctx=ctx, skip_unused=True):
             model[0](torch.tensor([[1, 1, 1, 5], [5]][ctx.rank]))[:, 0].sum().backward()
         gradient = model[0].weight.grad
         return gradient.indices().tolist(), gradient.values()[:, 0].tolist(), model[1].weight.grad
@@ -176,7 +176,10 @@ def test_gradient_is_the_mean_of_the_touched_rows():
 def test_attach_refuses_other_codecs(strategy):
     def main(ctx):
         model = table()
-        with pytest.raises(StrategyError, match="sparse=False"), gt.attach(parse(strategy), model, sgd(model), ctx):
+        with (
+            pytest.raises(StrategyError, match="sparse=False"),
+            gt.attach(model, sgd(model), strategy=parse(strategy), ctx=ctx),
+        ):
             pass
 
     run(main)

@@ -68,7 +68,7 @@ def test_attached_loop_equals_a_plain_loop(text):
         model = convolution()
         expected = convolution()
         optimizer = fused_sgd(model)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             expected.load_state_dict(model.state_dict())
             take_steps(model, optimizer)
         take_steps(expected, fused_sgd(expected))

@@ -117,7 +117,7 @@ def test_option_is_refused_where_it_cannot_work():
 
     def main(ctx):
         model = CurveFitTask().build_model(0)
-        with gt.attach(strategy, model, torch.optim.AdamW(model.parameters()), ctx):
+        with gt.attach(model, torch.optim.AdamW(model.parameters()), strategy=strategy, ctx=ctx):
             pass
 
     with pytest.raises(StrategyError, match="MuonWithAdamW"):

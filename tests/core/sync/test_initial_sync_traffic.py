@@ -17,7 +17,7 @@ def test_only_tensors_that_differ_are_sent(does_base_differ):
         model = nn.Sequential(nn.Linear(256, 256, bias=False).requires_grad_(False), nn.Linear(256, 1, bias=False))
         nn.init.constant_(model[0].weight, 2 if does_base_differ and ctx.rank == 2 else 1)
         nn.init.constant_(model[1].weight, 5 + ctx.rank)
-        with gt.attach(gt.DDP(), model, torch.optim.SGD(model[1].parameters(), lr=0.1), ctx):
+        with gt.attach(model, torch.optim.SGD(model[1].parameters(), lr=0.1), strategy=gt.DDP(), ctx=ctx):
             return [parameter.unique().tolist() for parameter in model.parameters()]
 
     record = SimulatedEngine().run(run_rank, load_cluster("ethernet-1g"), workers=3)

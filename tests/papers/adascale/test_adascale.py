@@ -257,7 +257,7 @@ def test_attached_loop_with_accumulation_matches_more_workers(accumulation):
         optimizer = task.build_optimizer(model)
         batches = task.batches(2 * ctx.rank, 4, 8, 0), task.batches(2 * ctx.rank + 1, 4, 8, 0)
         strategy = AdaScale(accumulation=accumulation)
-        with attach(strategy, model, optimizer, ctx, num_microbatches=2) as job:
+        with attach(model, optimizer, strategy=strategy, ctx=ctx, num_microbatches=2) as job:
             for _ in range(4):
                 optimizer.zero_grad()
                 for part in batches:

@@ -158,7 +158,9 @@ def attached(steps, saved=(None, None), **settings):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
         parts = {"model": model, "optimizer": optimizer, "schedule": schedule, "batches": batches}
-        with geartrain.attach(parse("pipe_sgd"), model, optimizer, ctx, num_microbatches=2, **settings) as job:
+        with geartrain.attach(
+            model, optimizer, strategy=parse("pipe_sgd"), ctx=ctx, num_microbatches=2, **settings
+        ) as job:
             parts["strategy"] = job
             for name, state in (saved[ctx.rank] or {}).items():
                 parts[name].load_state_dict(state)

@@ -574,7 +574,7 @@ def attached_loop(text, steps, saved=None):
             model.load_state_dict(saved[ctx.rank][2]["model"])
             optimizer.load_state_dict(saved[ctx.rank][2]["optimizer"])
             batches.load_state_dict(saved[ctx.rank][2]["batches"])
-        with geartrain.attach(strategy, model, optimizer, ctx) as job:
+        with geartrain.attach(model, optimizer, strategy=strategy, ctx=ctx) as job:
             if saved:
                 job.load_state_dict(saved[ctx.rank][2]["hooks"])
             for _ in range(steps):
@@ -603,7 +603,7 @@ def test_momentum_correction_rejects_a_schedule_that_sets_the_momentum(cycle_mom
         torch.nn.init.zeros_(model.weight)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.9)
         schedule = torch.optim.lr_scheduler.CyclicLR(optimizer, 1.0, 1.0, cycle_momentum=cycle_momentum)
-        with geartrain.attach(parse("top_k:momentum_correction=true"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("top_k:momentum_correction=true"), ctx=ctx):
             for _ in range(4):
                 optimizer.zero_grad()
                 model(torch.ones(1)).backward()

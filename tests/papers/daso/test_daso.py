@@ -173,7 +173,7 @@ def test_attached_loop_must_report_loss(reports_loss):
         model = CurveFitTask().build_model(0)
         batches = CurveFitTask().batches(ctx.rank, 4, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-        with geartrain.attach(parse("daso:steps_per_epoch=2,period=2"), model, optimizer, ctx) as job:
+        with geartrain.attach(model, optimizer, strategy=parse("daso:steps_per_epoch=2,period=2"), ctx=ctx) as job:
             for _ in range(8):
                 optimizer.zero_grad()
                 loss = CurveFitTask().batch_loss(model, batches.take())

@@ -53,7 +53,7 @@ def test_tuner_state_is_saved_and_restored():
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         states = []
         for resumed in (False, True):
-            with geartrain.attach(parse("dear:bucket_size=1MB,tune=true"), model, optimizer, ctx) as job:
+            with geartrain.attach(model, optimizer, strategy=parse("dear:bucket_size=1MB,tune=true"), ctx=ctx) as job:
                 running = job.step_hooks
                 if resumed:
                     running.load_state_dict(states[0])

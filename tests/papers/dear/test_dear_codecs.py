@@ -30,7 +30,7 @@ def test_gives_the_weights_of_ddp_in_a_users_loop(options):
         model = task.build_model(0)
         batches = task.batches(ctx.rank, 3, 9, seed=3)
         optimizer = task.build_optimizer(model)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for _ in range(4):
                 optimizer.zero_grad()
                 task.batch_loss(model, batches.take()).backward()

@@ -95,7 +95,7 @@ def test_only_scheduled_layers_are_averaged():
         batches = CurveFitTask().batches(ctx.rank, 3, 9, seed=3)
         seen = []
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with geartrain.attach(parse("dreamddp:period=2,schedule=even"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("dreamddp:period=2,schedule=even"), ctx=ctx):
             for _ in range(4):
                 optimizer.zero_grad()
                 before = [p.detach().clone() for p in model.parameters()]
@@ -168,7 +168,7 @@ def loss_and_drift(text):
         losses = []
         models = []
         optimizer = task.build_optimizer(model)
-        with geartrain.attach(parse(text), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for number in range(70):
                 optimizer.zero_grad()
                 loss = task.batch_loss(model, batches.take())

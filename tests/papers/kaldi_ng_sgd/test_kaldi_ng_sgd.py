@@ -245,7 +245,7 @@ class Attached:
         torch.manual_seed(0)
         model = nn.Linear(6, 4).double()
         optimizer = optimizer_for(model)
-        with geartrain.attach(parse(self.text), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse(self.text), ctx=ctx):
             for step in range(4):
                 optimizer.zero_grad()
                 model(random_values(16, 6, seed=10 * step + ctx.rank)).square().mean().backward()

@@ -237,7 +237,7 @@ def attached(ctx):
     torch.manual_seed(0)
     model = nn.Linear(6, 4).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    with geartrain.attach(parse("pc_asgd:delay=2"), model, optimizer, ctx):
+    with geartrain.attach(model, optimizer, strategy=parse("pc_asgd:delay=2"), ctx=ctx):
         for step in range(6):
             inputs = torch.randn(16, 6, generator=torch.Generator().manual_seed(10 * step + ctx.rank)).double()
             optimizer.zero_grad()

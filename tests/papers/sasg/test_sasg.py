@@ -244,7 +244,7 @@ def loop(closure, steps=3):
     def main(ctx):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with geartrain.attach(parse("sasg:delay=2"), model, optimizer, ctx):
+        with geartrain.attach(model, optimizer, strategy=parse("sasg:delay=2"), ctx=ctx):
             for step in range(steps):
 
                 def again(step=step):

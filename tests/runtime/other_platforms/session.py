@@ -32,7 +32,7 @@ def attach():
     ctx = gt.init()
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with gt.attach(gt.DDP(), model, optimizer, ctx):
+    with gt.attach(model, optimizer, strategy=gt.DDP(), ctx=ctx):
         model(torch.ones(1, 2)).sum().backward()
         optimizer.step()
 

@@ -293,7 +293,7 @@ def test_strategy_waiting_for_exited_rank_raises():
     def program(ctx, x):
         model = torch.nn.Linear(4, 2)
         optimizer = torch.optim.SGD(model.parameters())
-        with gt.attach(parse("dear"), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse("dear"), ctx=ctx):
             for _ in range(3 - ctx.rank):
                 model(x).sum().backward()
                 optimizer.step()

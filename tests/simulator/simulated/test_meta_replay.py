@@ -199,7 +199,7 @@ def test_replay_matches_direct_run_for_attached_loop():
     def main(ctx, task):
         model = task.build_model(0)
         optimizer = task.build_optimizer(model)
-        with attach(parse("ddp:bucket_size=200B"), model, optimizer, ctx):
+        with attach(model, optimizer, strategy=parse("ddp:bucket_size=200B"), ctx=ctx):
             for _ in range(3):
                 optimizer.zero_grad()
                 model(torch.empty(2, 1, device="meta")).backward()

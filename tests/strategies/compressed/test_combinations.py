@@ -174,7 +174,7 @@ def test_rejoined_worker_contributes_nothing_and_takes_the_shared_state(monkeypa
     def main(ctx):
         model = torch.nn.Linear(1, 1, bias=False)
         optimizer = torch.optim.Adam(model.parameters())
-        with gt.attach(gt.DDP(), model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy=gt.DDP(), ctx=ctx) as job:
             model(torch.tensor([[1.0, 2.0, torch.nan][ctx.rank]])).backward()
             gradient = model.weight.grad.item()
             optimizer.step()

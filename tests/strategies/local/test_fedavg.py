@@ -143,7 +143,7 @@ def test_the_first_worker_serves_a_users_loop(options):
         model = task.build_model(0)
         batches = task.batches(ctx.rank, WORKERS, 8, seed=3)
         optimizer = task.build_optimizer(model)
-        with gt.attach(strategy, model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=strategy, ctx=ctx):
             for _ in range(6):
                 optimizer.zero_grad()
                 task.batch_loss(model, batches.take()).backward()

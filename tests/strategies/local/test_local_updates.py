@@ -304,7 +304,7 @@ def attached(text, steps=6, optimizer=torch.optim.SGD, **settings):
         model = CurveFitTask().build_model(ctx.rank)  # other weights everywhere: those of worker 0 are taken
         batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
         stepper = optimizer(model.parameters(), lr=0.1)
-        with geartrain.attach(parse(text), model, stepper, ctx, **settings):
+        with geartrain.attach(model, stepper, strategy=parse(text), ctx=ctx, **settings):
             for _ in range(steps):
                 stepper.zero_grad()
                 CurveFitTask().batch_loss(model, batches.take()).backward()
@@ -353,7 +353,7 @@ def test_step_before_first_backward_is_no_op(text):
             model = CurveFitTask().build_model(0)
             batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-            with geartrain.attach(parse(text), model, optimizer, ctx) as job:
+            with geartrain.attach(model, optimizer, strategy=parse(text), ctx=ctx) as job:
                 if early:
                     optimizer.step()
                 for _ in range(3):

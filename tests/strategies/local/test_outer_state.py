@@ -43,7 +43,7 @@ def descend(ctx, strategies):
     state = None
     for strategy in strategies:
         optimizer = torch.optim.SGD(model.parameters(), lr=1)
-        with gt.attach(strategy, model, optimizer, ctx) as job:
+        with gt.attach(model, optimizer, strategy=strategy, ctx=ctx) as job:
             if state is not None:
                 job.load_state_dict(state)
             optimizer.zero_grad()
@@ -65,7 +65,7 @@ def test_it_may_replace_or_clear_its_gradients():
         nn.init.zeros_(model.weight)
         strategy = gt.LocalSGD(period=1, outer_optimizer=CountsItsSteps, outer_lr=1.0)
         optimizer = torch.optim.SGD(model.parameters(), lr=1)
-        with gt.attach(strategy, model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=strategy, ctx=ctx):
             for _ in range(2):
                 optimizer.zero_grad()
                 model.weight.sum().backward()

@@ -53,7 +53,9 @@ def test_a_streamed_table_equals_a_plain_loop(replaces_data):
     def main(ctx):
         model = nn.Embedding.from_pretrained(torch.zeros(ROWS, 2), freeze=False)
         optimizer = torch.optim.SGD(model.parameters(), lr=LR)
-        with gt.attach(gt.LocalSGD(period=3, fragments=3, split_tensors=True, delay=1), model, optimizer, ctx):
+        with gt.attach(
+            model, optimizer, strategy=gt.LocalSGD(period=3, fragments=3, split_tensors=True, delay=1), ctx=ctx
+        ):
             for targets in TARGETS:
                 optimizer.zero_grad()
                 ((model(torch.arange(ROWS)) - targets[ctx.rank]).square().sum() / 2).backward()

@@ -104,7 +104,7 @@ def test_attach_to_fully_shard_equals_unsharded_replicas(text):
             for module in (*model, model):
                 fully_shard(module, mesh=mesh)
         optimizer = torch.optim.AdamW(model.parameters(), 0.01, eps=1e-3)
-        with gt.attach(parse(text), model, optimizer, ctx):
+        with gt.attach(model, optimizer, strategy=parse(text), ctx=ctx):
             for batch in torch.randn(4, 8, 5, generator=torch.Generator().manual_seed(0)):
                 optimizer.zero_grad()
                 model(batch.chunk(ctx.num_workers)[ctx.rank]).square().mean().backward()
