@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
-from geartrain.elastic.join import JOIN_VARIABLE, join_job
+from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default, join_job
 from geartrain.runtime.real.script_context import script_context
 from geartrain.runtime.thread_ranks import thread_rank_context
 
 _invite: str | None = None
+_is_main = False
 
 
-def init(*, join: str | os.PathLike[str] | None = None) -> Context:
+def init(*, join: str | os.PathLike[str] | None = None, main: bool | None = None) -> Context:
     """Initialize distributed training in your own script and return this rank's `Context`.
 
     Under torchrun, srun, mpirun, Ray Train or a PyTorchJob, the context covers all launched processes
@@ -27,17 +30,25 @@ def init(*, join: str | os.PathLike[str] | None = None) -> Context:
     Args:
         join: The invite from `geartrain serve`, or its path; by default, `GEARTRAIN_JOIN`. This launch is then one node
             of an elastic job. The context covers only this node, and an attached strategy exchanges with all nodes.
+        main: Whether this launch is the main node of that job; by default, whether `GEARTRAIN_MAIN` is 1. The main node
+            decides the job's batch size and length, and writes its outputs. A job needs exactly one.
 
     Example:
         ctx = geartrain.init()
         print(ctx.rank, ctx.num_workers, ctx.device)
     """
-    global _invite
+    global _invite, _is_main
     ctx = thread_rank_context() or script_context()
     invite = _default_invite() if join is None else os.fspath(join)
+    if main and invite is None:
+        raise ConfigurationError("{} applies only to {}", Option("main", True), Option("join"))
     if invite is not None and ctx.elastic is None:
-        join_job(ctx, invite)
-        _invite = invite  # also for a new context, after a library has replaced the default group
+        if main is None:
+            main = _is_main if join is None and _invite is not None else is_main_by_default()
+        join_job(ctx, invite, is_main=main)
+        # Also for a new context, after a library has replaced the default group.
+        _invite = invite
+        _is_main = main
     return ctx
 
 

@@ -188,6 +188,7 @@ class ElasticNode(ABC):
     """
 
     id: str
+    is_main = False
     seed: int
     record: JobRecord | None = None
     has_left = False

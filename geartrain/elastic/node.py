@@ -58,12 +58,14 @@ _STANDBY_PER_PAUSE = 50
 """It also waits this many times as long as the job has paused for its last download."""
 
 
-def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float) -> ElasticNode:
+def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float, *, is_main: bool) -> ElasticNode:
     """Return the node for `join_job`. Raises `ConfigurationError` if the invite cannot be read."""
     loaded = Invite.load(invite)
     connect = partial(Client, loaded, timeout=timeout)
     server_id = _digest([loaded.ca, loaded.job])
-    return JobNode(ctx, recorder, connect, timeout=timeout, min_nodes=loaded.min_nodes, server_id=server_id)
+    node = JobNode(ctx, recorder, connect, timeout=timeout, min_nodes=loaded.min_nodes, server_id=server_id)
+    node.is_main = is_main
+    return node
 
 
 @dataclass(eq=False)

@@ -26,7 +26,7 @@ from geartrain.core.task.dry_run import check_has_metric, is_builtin, validate_t
 from geartrain.core.task.model_cache import cache_models
 from geartrain.core.trace.run_files import RUN_FILE
 from geartrain.elastic.invite import Invite
-from geartrain.elastic.join import JOIN_VARIABLE
+from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.runtime.launch.module_settings import remember_module_settings
 from geartrain.trainer.callbacks import EarlyStopping
@@ -81,6 +81,8 @@ def train(config: TrainConfig) -> RunResult:
     """
     if config.join is None and config.engine == "real" and os.environ.get(JOIN_VARIABLE):
         config = replace(config, join=os.environ[JOIN_VARIABLE])
+    if config.join is not None and config.main is False and is_main_by_default():
+        config = replace(config, main=True)
     options = RunOptions.for_training(config)
     with join_launch(config.timeout, config.engine) as launch, ExitStack() as stack:
         if config.engine != "simulated" and not launch.is_launched:
@@ -158,7 +160,7 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             startup = _resume_or_start(launch, disks, options)
         if startup.checkpoint and config.batch is None:
             run = replace(run, batch=startup.checkpoint.run.get("batch", run.batch))
-        elif options.join is not None and config.batch is None:
+        elif options.join is not None and not options.main and config.batch is None:
             run = replace(run, batch=_batch_of_job(launch, options.join) or run.batch)
         if startup.checkpoint and options.lr_scale is None:
             options = _with_saved_lr_scale(launch, disks, options)

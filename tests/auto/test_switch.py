@@ -162,7 +162,9 @@ class Crash(Exception):
 @pytest.fixture
 def server(monkeypatch):
     monkeypatch.setattr("geartrain.elastic.shares.SpeedMeter.speed", 1.0)  # so that no node stands by
-    monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args: None)  # `create_context` has joined
+    monkeypatch.setattr(
+        "geartrain.trainer.loop.trainer.join_job", lambda *args, **options: None
+    )  # `create_context` has joined
     with MemoryServer() as server:
         yield server
 

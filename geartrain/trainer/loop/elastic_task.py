@@ -35,7 +35,7 @@ class ElasticConfig:
     """How a task joins an elastic job.
 
     Attributes:
-        invite, timeout: The arguments of `join_job`.
+        invite, timeout, is_main: The arguments of `join_job`.
         micro_batch: The most samples in a forward pass of one of this node's workers.
         recipe: The result of `describe_task`.
         standby_steps: For how long this node leaves the work to the others; see `ElasticNode.request_standby`.
@@ -43,6 +43,7 @@ class ElasticConfig:
 
     invite: str = field(repr=False)
     timeout: float
+    is_main: bool = False
     micro_batch: int | None = None
     recipe: Recipe = field(default_factory=dict, repr=False)
     standby_steps: int = 0

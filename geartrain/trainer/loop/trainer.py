@@ -326,7 +326,7 @@ class Trainer:
             with untimed():
                 rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
         if self.elastic is not None:
-            join_job(ctx, self.elastic.invite, self.elastic.timeout)
+            join_job(ctx, self.elastic.invite, self.elastic.timeout, is_main=self.elastic.is_main)
         ctx.adapter = None if self.create_adapter is None else self.create_adapter(ctx)
         with collect_optimizers() as optimizers:
             participant = worker or ctx.bind(self.strategy, self.task)

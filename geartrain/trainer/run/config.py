@@ -149,6 +149,11 @@ class TrainingOptions:
         details="`workers` and `out` are then those of this node.",
         metavar="INVITE",
     )
+    main: bool = _option(
+        False,
+        "Be the main node of the elastic job, which decides and writes the results. Default: $GEARTRAIN_MAIN.",
+        details="A job needs exactly one. It trains alone until others join.",
+    )
     micro_batch: int | None = _option(
         None,
         "In an elastic job, the most samples per forward pass on this node. Default: as if it trained alone.",

@@ -41,6 +41,8 @@ def format_config(config: TrainConfig, run: BaseRun) -> str:
 
     if INVITE_PREFIX in str(values["join"]):  # the invite is a secret, unlike its path
         del values["join"]
+    if not values.get("join") or not values["main"]:
+        del values["main"]
 
     document = tomlkit.document()
     document.add(

@@ -237,6 +237,8 @@ class RunOptions(TrainingOptions):
             self.check_checkpoints_by_steps()
         if self.join is not None:
             self._check_join(run)
+        elif self.main:
+            raise ConfigurationError("{} applies only to {}", Option("main", True), Option("join"))
         elif self.micro_batch is not None:
             raise ConfigurationError(
                 "{} applies only to {}; with fixed shares, give the strategy num_microbatches",

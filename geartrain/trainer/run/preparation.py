@@ -189,7 +189,11 @@ def _elastic_config(task: Task, options: RunOptions) -> ElasticConfig | None:
     # It builds the whole model, for which a machine may have no room in each of its processes.
     recipe = current_launch().on_rank_zero(lambda: describe_task(task, seed=options.seed, steps=options.steps))
     return ElasticConfig(
-        invite=str(options.join), timeout=parse_timeout(options.timeout), micro_batch=options.micro_batch, recipe=recipe
+        invite=str(options.join),
+        timeout=parse_timeout(options.timeout),
+        is_main=options.main,
+        micro_batch=options.micro_batch,
+        recipe=recipe,
     )
 
 

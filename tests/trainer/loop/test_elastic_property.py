@@ -50,7 +50,7 @@ PLANS = st.builds(
 @pytest.fixture(autouse=True)
 def already_joined(monkeypatch):
     """The contexts of a `MemoryServer` are nodes from the start."""
-    monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args: None)
+    monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args, **options: None)
 
 
 class PlannedError(Exception):
