@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
@@ -16,6 +16,7 @@ from torch.amp.grad_scaler import GradScaler
 from geartrain.attach.step_driver import StepDriver
 from geartrain.attach.work_split import LossReduction, WorkPlan
 from geartrain.common.errors import StrategyError
+from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 if TYPE_CHECKING:
     from geartrain.attach.sharded_loader import ShardedLoader
@@ -42,6 +43,7 @@ class AttachedJob:
         self._cleanup = cleanup
         self._loader: ShardedLoader | None = None
         self._is_attached = True
+        self._previous_stops: dict[str, int] = {}  # of `epochs` and `steps`
         atexit.register(self._close_at_exit)
 
     @property
@@ -74,6 +76,7 @@ class AttachedJob:
         max_share: int | None = None,
         local: bool = False,
         loss_reduction: LossReduction | None = None,
+        coupled_loss: Literal[False] | None = None,
     ) -> ShardedLoader:
         """Return a loader that yields this worker's part of each of `loader`'s batches.
 
@@ -92,6 +95,8 @@ class AttachedJob:
                 multiplied by the global batch size over this worker's. Every term of the loss must then be such a
                 sum: a penalty on the weights would count once per worker. FSDP models need a mean.
                 By default a mean is assumed, and the first backward pass raises if it finds a sum.
+            coupled_loss: By default, one of the first backward passes raises if the loss compares the samples of a
+                batch, as with in-batch negatives. With False, each worker compares only those of its share.
 
         Raises:
             StrategyError: If the loader does not form batches or is already distributed, or the job has a loader.
@@ -104,50 +109,102 @@ class AttachedJob:
         source = BatchSource(loader, count)
         limit = self._samples_per_step("max_share", max_share)
         self._loader = ShardedLoader(
-            source, self.driver, unit=count, max_share=limit, local=local, loss_reduction=loss_reduction
+            source,
+            self.driver,
+            unit=count,
+            max_share=limit,
+            local=local,
+            loss_reduction=loss_reduction,
+            coupled_loss=_checked_coupled_loss(coupled_loss),
         )
         for scheduler in self.driver.schedulers:
             if hasattr(scheduler, "split_batches"):  # Accelerate's would otherwise step once for each process
                 scheduler.split_batches = True
         return self._loader
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Like `range(count)`, but start at the job's epoch and stop when the job ends. Call `shard` first."""
+    def epochs(self, *bounds: int) -> Iterator[int]:
+        """Like `range(stop)` or `range(start, stop)`, but follow the job's epoch, and stop when the job ends.
+
+        Call `shard` first. A script that has loaded its own checkpoint passes its first epoch as `start`. `step` then
+        continues from the optimizer's count of steps, or if that has none, from the length of the skipped epochs.
+        """
         self._check_attached()
         if self._loader is None:
             raise StrategyError("job.epochs needs the training data; call loader = job.shard(loader) first")
-        return self._loader.epochs(count)
+        epochs = _as_range("job.epochs", bounds)
+        self._check_not_exhausted("epochs", epochs, self.driver.position.epoch)
+        if self.step == 0 and epochs.start > 0 and self._decides_position:
+            self.driver.step = self._steps_before_epoch(epochs.start)
+        return self._loader.epochs(epochs)
+
+    def _steps_before_epoch(self, epoch: int) -> int:
+        optimizers = self.driver.dispatcher.optimizers
+        if counts := [count for optimizer in optimizers if (count := num_optimizer_steps(optimizer))]:
+            return min(counts)
+        if epoch == 1 and not any(optimizer.state for optimizer in optimizers):  # the script counts from 1
+            return 0
+        return epoch * (self.driver.plan.steps_per_epoch or 0)
 
     def steps(
         self,
-        count: int,
-        *,
+        *bounds: int,
         batch_size: int | None = None,
         max_share: int | None = None,
         loss_reduction: LossReduction | None = None,
+        coupled_loss: Literal[False] | None = None,
     ) -> Iterator[int]:
-        """Like `range(count)`, but start at the job's step and stop when the job ends. Take one step per iteration.
+        """Like `range(stop)` or `range(start, stop)`, but follow the job's step, and stop when the job ends.
+
+        Take one step per iteration.
 
         Args:
             batch_size: The global size of each backward pass, of which this worker takes the rows `share`. Without it,
                 the loop reads a sharded loader, or each worker loads its own batches.
-            max_share, loss_reduction: See `shard`.
+            max_share, loss_reduction, coupled_loss: See `shard`.
+
+        Raises:
+            StrategyError: If an earlier call has already taken these steps.
         """
         self._check_attached()
+        steps = _as_range("job.steps", bounds)
+        if steps.step != 1:
+            raise StrategyError(f"job.steps counts the optimizer's steps one by one, so it cannot follow {steps}")
+        self._check_not_exhausted("steps", steps, self.step)
         if batch_size is not None:
             plan = WorkPlan(
                 batch=self._samples_per_step("batch_size", batch_size),
                 unit=self.driver.dispatcher.strategy_loop.num_microbatches,
                 max_share=self._samples_per_step("max_share", max_share),
                 loss_reduction=loss_reduction,
+                coupled_loss=_checked_coupled_loss(coupled_loss),
             )
             if plan != self.driver.plan:
                 self.driver.set_plan(plan)
         elif max_share is not None:
             raise StrategyError("max_share limits a share of the global batch; also pass batch_size")
-        elif loss_reduction is not None:
-            raise StrategyError("loss_reduction needs a global batch; also pass batch_size, or give it to job.shard")
-        return self.driver.steps(count, assigns_rows=batch_size is not None)
+        elif loss_reduction is not None or coupled_loss is not None:
+            raise StrategyError(
+                "loss_reduction and coupled_loss need a global batch; also pass batch_size, or give them to job.shard"
+            )
+        if steps.start > self.step and self._decides_position:
+            self.driver.end_step_if_taken()
+            self.driver.step = steps.start
+        return self.driver.steps(steps.stop, assigns_rows=batch_size is not None)
+
+    @property
+    def _decides_position(self) -> bool:
+        """Other nodes get their position from the main node, whatever checkpoint their script has found."""
+        return self.ctx.elastic is None or self.ctx.elastic.is_main
+
+    def _check_not_exhausted(self, unit: str, values: range, position: int) -> None:
+        """A first call may find nothing to do, if the script has resumed a finished job."""
+        previous_stop = self._previous_stops.get(unit, 0)
+        self._previous_stops[unit] = values.stop
+        if values and values.stop <= min(previous_stop, position) and not self.driver.has_ended:
+            raise StrategyError(
+                f"job.{unit} counts the {unit} of the whole job, and the first {values.stop} are already done, so this "
+                f"loop would be empty.\n  loop once over job.{unit}(total), with the total of all your loops"
+            )
 
     def _samples_per_step(self, name: str, samples: int | None) -> int | None:
         if samples is None:
@@ -168,7 +225,8 @@ class AttachedJob:
     def set_loss_denominator(self, count: float | Tensor) -> None:
         """Weight this worker by the items, such as tokens, over which its loss of this step is a mean.
 
-        Call it once per step, before the last backward pass. Otherwise workers count by their samples.
+        Call it once per step, before the last backward pass. Otherwise workers count by their samples, and the
+        job warns if it finds such a mean.
         """
         self._check_attached()
         self.driver.set_loss_denominator(float(count))
@@ -258,3 +316,22 @@ class AttachedJob:
     def _check_attached(self) -> None:
         if not self._is_attached:  # the call would hang or do nothing
             raise StrategyError("this job has ended; call this before job.finish(), or call attach(...) again")
+
+
+def _as_range(name: str, bounds: tuple[int, ...]) -> range:
+    try:
+        values = range(*bounds)
+    except (TypeError, ValueError) as error:
+        raise StrategyError(f"{name} takes the arguments of range, got {bounds!r}: {error}") from None
+    if values.start < 0 or values.step < 0:
+        raise StrategyError(f"{name} counts upward from 0 or more, so it cannot follow {values}")
+    return values
+
+
+def _checked_coupled_loss(coupled_loss: bool | None) -> bool | None:
+    if coupled_loss:
+        raise StrategyError(
+            "your loop runs every backward pass on every worker, so the job cannot keep a batch whole.\n"
+            "  let each worker load its own batches in job.steps(count), or pass coupled_loss=False to divide them"
+        )
+    return coupled_loss

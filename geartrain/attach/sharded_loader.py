@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -44,7 +45,7 @@ class ShardedLoader:
 
     Args:
         split: One of the functions of `work_split`.
-        unit, max_share, loss_reduction: See `WorkPlan`. A summed loss needs the default `split`.
+        unit, max_share, loss_reduction, coupled_loss: See `WorkPlan`. A summed loss needs the default `split`.
         local: Whether each node has its own dataset.
     """
 
@@ -58,6 +59,7 @@ class ShardedLoader:
         max_share: int | None = None,
         local: bool = False,
         loss_reduction: LossReduction | None = None,
+        coupled_loss: bool | None = None,
     ) -> None:
         self._source = source
         self._driver = driver
@@ -82,6 +84,7 @@ class ShardedLoader:
             steps_per_epoch=steps_per_epoch,
             dataset=None if local else source.dataset,
             loss_reduction=loss_reduction,
+            coupled_loss=coupled_loss,
         )
         driver.set_plan(plan)
         driver.get_initial_order = source.current_order
@@ -125,21 +128,28 @@ class ShardedLoader:
         finally:
             prepared.end()
 
-    def epochs(self, count: int) -> Iterator[int]:
+    def epochs(self, epochs: range) -> Iterator[int]:
         """Implement `AttachedJob.epochs`."""
         driver = self._driver
+        position = self._position
+        remaining = _from(epochs, position.epoch)
+        if remaining and remaining[0] > position.epoch:
+            position.epoch = remaining[0]
+            position.index = 0
         if driver.plan.steps_per_epoch is not None:
-            driver.set_length(count * driver.plan.steps_per_epoch)
-        while self._position.epoch < count:
-            if driver.begin_step() is None or self._position.epoch >= count:
+            driver.set_length(driver.step + max(0, len(remaining) * driver.plan.steps_per_epoch - position.index))
+        while _from(epochs, position.epoch):
+            if driver.begin_step() is None or position.epoch not in epochs:
                 return
-            epoch = self._position.epoch
-            if self._position.index > 0:
+            epoch = position.epoch
+            if position.index > 0:
                 driver.enter_running_epoch()
             yield epoch
             driver.end_step_if_taken()
             if not driver.has_ended:
                 self._skip_rest_of_epoch(epoch)
+            if position.epoch == epoch + 1:
+                position.epoch = epoch + epochs.step
 
     def _skip_rest_of_epoch(self, epoch: int | None) -> None:
         """After a `break`, start a new epoch, as the plain loader would."""
@@ -272,6 +282,11 @@ class ShardedLoader:
         microbatches = self._split(batches, replace(share, start=0, stop=share.batch))
         weighted = [replace(microbatch, weight=microbatch.weight * fraction) for microbatch in microbatches]
         return StepSamples(batches=batches), weighted
+
+
+def _from(epochs: range, first: int) -> range:
+    """Return the part of `epochs` that does not lie before `first`."""
+    return epochs[bisect_left(epochs, first) :]
 
 
 _TakenStep = tuple[StepSamples, list[Microbatch]]

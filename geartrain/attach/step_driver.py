@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,6 +14,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.fsdp_replicas import is_only_fsdp
+from geartrain.attach.loss_guard import LossGuard
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
 from geartrain.common.errors import RunError, StrategyError
@@ -73,7 +73,7 @@ class StepDriver:
         num_ended_steps: Counts the steps of this process, and so identifies the open one.
         has_ended: Whether the job has no more steps for this node.
         rows: This worker's positions in the global batch, during `steps`.
-        can_declare_sum: False under a library, which has no `loss_reduction`.
+        loss_guard: Examines the first losses, if the job divides the batches.
     """
 
     def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> None:
@@ -89,8 +89,7 @@ class StepDriver:
         self.has_ended = False
         self.total_local_samples = 0
         self.rows: list[int] | None = None
-        self.can_declare_sum = True
-        self._is_loss_checked = False
+        self.loss_guard = LossGuard(self._model, dispatcher.strategy_loop.num_microbatches)
         self._microbatch_size = 0
         self._replica_size = replica_size
         self._completed_steps = 0
@@ -152,26 +151,13 @@ class StepDriver:
         if plan.local_samples is None and isinstance(self.dispatcher.step_hooks, ChoosesStrategy):
             self.dispatcher.step_hooks.use_shared_order()
         self._prepare_shares()
-        if plan.loss_reduction is None and not self.is_alone:
-            self.dispatcher.on_loss = self._check_loss_is_mean
+        if not self.is_alone:
+            self.dispatcher.on_loss = self._check_loss
             ATTACHED_LOOPS.observe_calls()
 
-    def _check_loss_is_mean(self, loss: Tensor) -> None:
-        # The sum of one sample is also its mean.
-        if self._is_loss_checked or self._share is None or self._microbatch_size < 2 or loss.is_meta:
-            return
-        from geartrain.attach.summed_loss import has_summed_term  # a single worker never needs it
-
-        shapes = {tuple(parameter.shape) for parameter in self._model.parameters()}
-        if not has_summed_term(loss, self._microbatch_size, self.dispatcher.strategy_loop.num_microbatches, shapes):
-            return
-        problem = "the loss seems to be a sum over the batch, but the job weights each worker's loss as a mean"
-        if self.can_declare_sum:
-            raise StrategyError(
-                f'{problem}.\n  give job.shard or job.steps loss_reduction="sum", or "mean" if it is one after all'
-            )
-        self._is_loss_checked = True
-        warnings.warn(f"{problem}; return the mean times the global batch size", RuntimeWarning, stacklevel=1)
+    def _check_loss(self, loss: Tensor) -> None:
+        if self._share is not None and self._microbatch_size > 0:
+            self.loss_guard.observe(loss, self._microbatch_size, self.plan)
 
     def _check_loss_reduction(self, reduction: str | None) -> None:
         if reduction not in (None, "mean", "sum"):
@@ -290,6 +276,7 @@ class StepDriver:
             )
         if self.plan.loss_reduction == "sum":
             raise StrategyError('with loss_reduction="sum", the loss has no denominator; remove set_loss_denominator')
+        self.loss_guard.has_denominator = True
         if self._num_samples == 0:
             count = 0
         self.dispatcher.assigned_weight = self._weight_of_items(count)
@@ -316,8 +303,6 @@ class StepDriver:
 
     def _end_step(self) -> None:
         self.dispatcher.end_iteration()
-        if self._microbatch_size > 1:
-            self._is_loss_checked = True
         if self._follows_speed:
             self._meter.add(self._num_samples, self.dispatcher.compute_seconds)
         self._share = None

@@ -24,6 +24,8 @@ class WorkPlan:
         local_samples: The size of this node's own dataset, if each node has one.
         dataset: What must be equal on all nodes, if it is known.
         loss_reduction: How the loop's loss combines the samples of a batch. None assumes a mean, and checks that.
+        coupled_loss: True if the workers take whole batches, and False if the user accepts any split. None checks
+            that the loss does not compare the samples of a batch.
     """
 
     batch: int | None = None
@@ -34,6 +36,7 @@ class WorkPlan:
     steps_per_epoch: int | None = None
     dataset: Any = None
     loss_reduction: LossReduction | None = None
+    coupled_loss: bool | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

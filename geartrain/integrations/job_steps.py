@@ -75,7 +75,7 @@ class JobSteps:
     def connect(self, job: AttachedJob) -> None:
         """Yield the steps of `job` from now on."""
         self._driver = job.driver
-        job.driver.can_declare_sum = False
+        job.driver.loss_guard.is_under_library = True
         self._loader = ShardedLoader(
             self.source,
             job.driver,

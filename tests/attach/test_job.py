@@ -237,3 +237,64 @@ def test_data_that_cannot_be_divided_is_refused(misuse, message):
             misuse(job)
 
     run(main)
+
+
+def linear_job(optimizer_class=torch.optim.Adam):
+    model = nn.Linear(2, 2)
+    return model, optimizer_class(model.parameters(), lr=0.1)
+
+
+def run_epochs(model, optimizer, *bounds):
+    """Return the job's step at the start of each epoch."""
+    steps = {}
+    with gt.attach(model, optimizer) as job:
+        loader = job.shard(DataLoader(torch.ones(12, 2), 4))
+        for epoch in job.epochs(*bounds):
+            steps[epoch] = job.step
+            for rows in loader:
+                model(rows).mean().backward()
+                optimizer.step()
+    return steps
+
+
+@pytest.mark.parametrize("bounds", [(3,), (1, 4), (0, 6, 2), (2, 2), (0,)])
+def test_epochs_are_those_of_range(bounds):
+    for steps in run(lambda ctx: run_epochs(*linear_job(), *bounds)):
+        assert steps == {epoch: 3 * index for index, epoch in enumerate(range(*bounds))}
+
+
+@pytest.mark.parametrize(
+    ("optimizer_class", "first"), [(torch.optim.Adam, 0), (torch.optim.Adam, 1), (torch.optim.SGD, 0)]
+)
+def test_a_script_resumes_with_its_own_first_epoch(optimizer_class, first):
+    def script(ctx):
+        model, optimizer = linear_job(optimizer_class)
+        run_epochs(model, optimizer, first, first + 2)
+        return run_epochs(model, optimizer, first + 2, first + 4)
+
+    assert run(script) == [{first + 2: 6, first + 3: 9}] * 2
+
+
+def test_steps_that_are_already_done_are_an_error():
+    def script(ctx, *ranges):
+        model, optimizer = linear_job()
+        taken = []
+        with gt.attach(model, optimizer) as job:
+            for bounds in ranges:
+                for step in job.steps(*bounds, batch_size=8):
+                    model(torch.ones(len(job.share), 2)).mean().backward()
+                    optimizer.step()
+                    taken.append(step)
+        return taken
+
+    assert run(lambda ctx: script(ctx, (5, 7), (8,), (8, 8))) == [[5, 6, 7]] * 2
+    with pytest.raises(GeartrainError, match=r"job\.steps\(total\)"):
+        run(lambda ctx: script(ctx, (2,), (2,)))
+
+
+def test_the_default_strategy_is_auto_and_the_first_worker_is_the_main_one():
+    def script(ctx):
+        with gt.attach(*linear_job()) as job:
+            return type(job.step_hooks).__name__, job.is_main
+
+    assert run(script) == [("AutoHooks", True), ("AutoHooks", False)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Any
@@ -12,6 +13,7 @@ from torch.autograd.function import BackwardCFunction
 from torch.utils.hooks import RemovableHandle
 
 _ACCUMULATE_GRAD = torch._C._functions.AccumulateGrad  # type: ignore[attr-defined]
+_REDUCTION_MEAN = 1  # at::Reduction::Mean
 _REDUCTION_SUM = 2  # at::Reduction::Sum
 
 
@@ -83,6 +85,44 @@ def constant_operand(node: Any) -> float | None:
     if len(inputs) == 1 or inputs[1] is None:
         return float(node._saved_other)
     return None
+
+
+def output_shape(node: Any, index: int = 0) -> tuple[int, ...]:
+    """Return the shape of a result of an autograd node's forward operation. That of a nested tensor is empty."""
+    metadata = node._input_metadata[index]
+    return () if metadata.is_nested_tensor else tuple(metadata.shape)
+
+
+def mean_denominator(node: Any) -> float | None:
+    """Return the number of items, or their total weight, if an autograd node is that of a mean or a mean loss."""
+    is_mean_criterion = getattr(node, "_saved_reduction", None) == _REDUCTION_MEAN
+    if is_mean_criterion and node.name().startswith("NllLoss"):
+        return float(node._saved_total_weight)
+    if not is_mean_criterion and not node.name().startswith("MeanBackward"):
+        return None
+    child, index = next(edge for edge in node.next_functions if edge[0] is not None)
+    return math.prod(output_shape(child, index))
+
+
+def constant_factor(node: Any) -> Tensor | None:
+    """Return the operand that needs no gradient, if an autograd node is that of `mm` or `bmm` and has one."""
+    if not node.name().startswith(("MmBackward", "BmmBackward")):
+        return None
+    [(left, _), (right, _)] = node.next_functions
+    if left is not None and right is not None:
+        return None
+    factor: Tensor = node._saved_self if left is None else node._saved_mat2
+    return factor if factor.layout == torch.strided else None
+
+
+def viewed_tensor(tensor: Tensor) -> Tensor:
+    """Return the tensor of which `tensor` is a view, or else itself."""
+    return tensor if tensor._base is None else tensor._base
+
+
+def is_python_function(node: Any) -> bool:
+    """Return whether an autograd node is that of a `torch.autograd.Function`, which includes compiled code."""
+    return isinstance(node, BackwardCFunction)
 
 
 def gradient_hooks(leaf: Any) -> list[Callable[..., Any]]:

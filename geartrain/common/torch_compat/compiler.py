@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from types import CodeType, FunctionType
 from typing import Any, TypeVar
 
+import torch
 from torch._C._dynamo import eval_frame
 
 CallableT = TypeVar("CallableT", bound=Callable[..., Any])
@@ -19,6 +22,14 @@ def disable_compile(target: CallableT) -> CallableT:
             untyped: Any = function
             untyped._torchdynamo_disable = True  # checked when compiled code calls the function by name
     return target
+
+
+def without_compilation() -> AbstractContextManager[object]:
+    """Return a context manager in which compiled functions run eagerly."""
+    if "torch._dynamo" not in sys.modules:  # then nothing is compiled, and importing it takes seconds
+        return nullcontext()
+    stance: AbstractContextManager[object] = torch.compiler.set_stance("force_eager")
+    return stance
 
 
 def _skip_code_in_dynamo(code: CodeType) -> None:

@@ -136,3 +136,9 @@ def innermost_optimizer(optimizer: Optimizer) -> Optimizer:
         current = inner
     innermost: Optimizer = current
     return innermost
+
+
+def num_optimizer_steps(optimizer: Optimizer) -> int:
+    """Return how many steps `optimizer` has taken, or 0 if it does not count them, as plain SGD does not."""
+    counts = [state.get("step", 0) for state in optimizer.state.values() if isinstance(state, dict)]
+    return int(max(counts, default=0))

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import itertools
 
+import torch
 from torch import nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import RankView
+from geartrain.common.torch_compat.compiler import without_compilation
 from geartrain.core.task.batch import Batch, check_can_slice, shared_list_lengths
 from geartrain.core.task.definition import Task, data_sources
 from geartrain.core.task.dry_run import has_batch_norm
 from geartrain.core.task.evaluation import isolated_evaluation
+from geartrain.core.task.loss_check import LossCheck
 from geartrain.core.task.loss_group import loss_group
-from geartrain.core.task.rng import fork_rng
 
 _NUM_PROBE_SAMPLES = 2
-_TOLERANCE = 0.05  # relative; it covers bfloat16
+_CHECKED_BATCH_SIZES = (4, 6)  # even, for a loss that takes its samples in pairs
 
 
 def min_microbatch_size(model: nn.Module) -> int:
@@ -52,8 +54,8 @@ def may_communicate(task: Task, model: nn.Module) -> bool:
 def has_coupled_loss(task: Task, model: nn.Module) -> bool:
     """Return whether a sample's loss depends on the others in its batch, as with in-batch negatives.
 
-    Unless the task declares it, the loss is computed on a few samples, and on two copies of them. That leaves any mean
-    over samples or tokens unchanged. A loss that is random or fails in eval mode cannot be tested, and gives False.
+    Unless the task declares it, `LossCheck` examines the losses of two small batches. A summed loss counts too, because
+    it changes with the size of the batch. A loss that fails in eval mode cannot be tested, and gives False.
     """
     if task.coupled_loss is not None:
         return task.coupled_loss
@@ -62,25 +64,22 @@ def has_coupled_loss(task: Task, model: nn.Module) -> bool:
         return False
     device = next(model.parameters()).device
 
-    def read_samples() -> list[object]:
-        with fork_rng(0):
-            if source.size is None:
-                return list(itertools.islice(source.copy_dataset(), _NUM_PROBE_SAMPLES))
-            return [source.dataset[index % source.size] for index in range(_NUM_PROBE_SAMPLES)]
+    def read_samples(count: int) -> list[object]:
+        if source.size is None:
+            return list(itertools.islice(source.copy_dataset(), count))
+        return [source.dataset[index % source.size] for index in range(count)]
 
-    def loss_of(samples: list[object], seed: int) -> float:
-        with fork_rng(seed):
-            batch = Batch(source.collate(samples), len(samples))
-            return task.compute_loss(model, batch.to(device)).mean.item()
-
+    check = LossCheck(model)
     try:
-        with isolated_evaluation(model):
-            single = loss_of(read_samples(), seed=0)
-            doubled = loss_of(read_samples() + read_samples(), seed=0)
-            has_changed = abs(doubled - single) > _TOLERANCE * abs(single)
-            if not has_changed:
-                return False
-            reseeded = loss_of(read_samples(), seed=1)
-    except Exception:  # the loss may need gradients or training mode, and training reports any other error
+        # A compiled loss would hide its graph.
+        with isolated_evaluation(model), torch.enable_grad(), without_compilation():
+            for size in _CHECKED_BATCH_SIZES:
+                samples = read_samples(size)
+                batch = Batch(source.collate(samples), len(samples))
+                loss = task.compute_loss(model, batch.to(device)).mean
+                if check.is_sum(loss, len(samples)) or check.couples_samples(loss, len(samples)):
+                    return True
+                del loss  # frees the activations before the next batch
+    except Exception:  # the loss may need training mode, and training reports any other error
         return False
-    return single == reseeded
+    return False

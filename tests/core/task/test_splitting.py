@@ -4,6 +4,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
+import geartrain as gt
+from geartrain.core.task.loss_check import VARYING_COUNT
 from geartrain.core.task.splitting import has_coupled_loss, may_communicate
 from tests.trainer.shared_job import contrastive_loss, make_task, mean_loss, token_loss
 
@@ -33,17 +35,15 @@ def test_losses_are_classified(loss):
     assert may_communicate(task, model) == (loss is logging_loss)
 
 
-@pytest.mark.parametrize(("loss", "expected_sizes"), [(mean_loss, [2, 4]), (contrastive_loss, [2, 4, 2])])
-def test_only_a_loss_that_seems_coupled_is_tested_for_randomness(loss, expected_sizes):
-    sizes = []
+def test_a_summed_loss_needs_whole_batches():
+    task = make_task(lambda model, indices: model(indices).square().sum() / 64)
+    assert has_coupled_loss(task, task.build_model(0))
 
-    def counted_loss(model, indices):
-        sizes.append(len(indices))
-        return loss(model, indices)
 
-    task = make_task(counted_loss)
-    has_coupled_loss(task, task.build_model(0))
-    assert sizes == expected_sizes
+@pytest.mark.parametrize("loss", [mean_loss, token_loss, uncounted_token_loss])
+def test_train_warns_of_tokens_that_are_not_counted(loss, caplog):
+    gt.train(make_task(loss), strategy="ddp", workers=2, batch=12, steps=6, engine="simulated")
+    assert (VARYING_COUNT in caplog.text) == (loss is uncounted_token_loss)
 
 
 def test_declaration_replaces_the_test():
