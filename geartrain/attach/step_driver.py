@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,7 +15,6 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.fsdp_replicas import is_only_fsdp
-from geartrain.attach.loss_guard import LossGuard
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
 from geartrain.common.errors import RunError, StrategyError
@@ -27,6 +27,7 @@ from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 if TYPE_CHECKING:
     from geartrain.attach.hook_dispatch import HookDispatcher
+    from geartrain.attach.loss_guard import LossGuard
 
 _MEASURED_STEPS = 5
 """Under `auto`, workers divide the batch by their speeds once, after this many steps. Chosen, not measured."""
@@ -73,7 +74,6 @@ class StepDriver:
         num_ended_steps: Counts the steps of this process, and so identifies the open one.
         has_ended: Whether the job has no more steps for this node.
         rows: This worker's positions in the global batch, during `steps`.
-        loss_guard: Examines the first losses, if the job divides the batches.
     """
 
     def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> None:
@@ -89,7 +89,6 @@ class StepDriver:
         self.has_ended = False
         self.total_local_samples = 0
         self.rows: list[int] | None = None
-        self.loss_guard = LossGuard(self._model, dispatcher.strategy_loop.num_microbatches)
         self._microbatch_size = 0
         self._replica_size = replica_size
         self._completed_steps = 0
@@ -154,6 +153,13 @@ class StepDriver:
         if not self.is_alone:
             self.dispatcher.on_loss = self._check_loss
             ATTACHED_LOOPS.observe_calls()
+
+    @cached_property
+    def loss_guard(self) -> LossGuard:
+        """Examines the first losses, if the job divides the batches."""
+        from geartrain.attach.loss_guard import LossGuard  # a single worker never needs it
+
+        return LossGuard(self._model, self.dispatcher.strategy_loop.num_microbatches)
 
     def _check_loss(self, loss: Tensor) -> None:
         if self._share is not None and self._microbatch_size > 0:

@@ -8,7 +8,6 @@ learn of it in that step, and the engine ends them.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -19,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from geartrain.common.compute_accounting import is_repeatable_hook, repeatable_hook, trace_forward, untimed
+from geartrain.common.compute_accounting import is_repeatable_hook, repeatable_hook, trace_forward
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import is_nonfinite
 from geartrain.core.gradients.buckets import bucket_layouts, find_nonfinite_flag_param, trainable, trainable_parameters
@@ -32,11 +31,8 @@ from geartrain.core.sync.initial_sync import check_same_weights, start_from_firs
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
 from geartrain.core.task.loss import BatchLoss
-from geartrain.core.task.loss_check import NUM_CHECKED_PASSES, VARYING_COUNT, LossCheck
 from geartrain.core.training_step import BackwardResult, HookedWorker
 from geartrain.core.worker import FROZEN_ACCESS, FULL_ACCESS, ParameterAccess
-
-logger = logging.getLogger(__name__)
 
 
 class _StepAbandoned(Exception):
@@ -89,10 +85,12 @@ class TaskWorker(HookedWorker):
             self._backward.min_loss_scale = MIN_LOSS_SCALE
         self._batch: Batch | None = None  # the current step's batch
         self._batch_weight = 1.0
-        self._loss_check = LossCheck(model)
+        self._check_count: Callable[[Tensor, int], None] | None = None
         divides_batches = (ctx.num_workers > 1 or ctx.elastic is not None) and task.kind is None
-        is_checked = divides_batches and ctx.rank == 0 and not ctx.uses_meta_tensors and not task.coupled_loss
-        self._num_losses_to_check = NUM_CHECKED_PASSES if is_checked else 0
+        if divides_batches and ctx.rank == 0 and not ctx.uses_meta_tensors and not task.coupled_loss:
+            from geartrain.core.task.loss_check import MissingCountWarning  # a single worker never needs it
+
+            self._check_count = MissingCountWarning(model).observe
 
         loop = TaskLoop(
             model=model,
@@ -211,8 +209,8 @@ class TaskWorker(HookedWorker):
 
     def _compute_loss(self, batch: Batch) -> BatchLoss:
         loss = self._task.compute_loss(self.model, batch, count_on_device=self.defers_reads)
-        if self._num_losses_to_check > 0 and loss.items is None:
-            self._warn_if_count_is_missing(loss.mean, batch.num_samples)
+        if self._check_count is not None and loss.items is None:
+            self._check_count(loss.mean, batch.num_samples)
         if self._deferring_hooks is not None:
             # The previous update was deferred, so a NaN in it was not yet in the weights when the trainer looked.
             self._deferring_hooks.apply_update_to(self._nonfinite_flag_param)
@@ -220,14 +218,6 @@ class TaskWorker(HookedWorker):
             if can_read and is_nonfinite(self._nonfinite_flag_param):
                 raise _StepAbandoned
         return loss
-
-    def _warn_if_count_is_missing(self, loss: Tensor, num_samples: int) -> None:
-        self._num_losses_to_check -= 1
-        with untimed():
-            has_varying_count = self._loss_check.has_varying_count(loss, num_samples)
-        if has_varying_count:
-            self._num_losses_to_check = 0
-            logger.warning("In this task, %s; return (loss, number of items) from its loss function", VARYING_COUNT)
 
     @repeatable_hook  # if the strategy's is; see `_trace_forward`
     def _on_grad_ready(self, parameter: Any) -> None:

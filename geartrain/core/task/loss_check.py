@@ -6,6 +6,7 @@ computes anyway. They run no forward or backward pass. In doubt they find nothin
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from geartrain.common.compute_accounting import untimed
 from geartrain.common.torch_compat.autograd_graph import (
     constant_factor,
     constant_operand,
@@ -23,6 +25,8 @@ from geartrain.common.torch_compat.autograd_graph import (
     summed_shape,
     viewed_tensor,
 )
+
+logger = logging.getLogger(__name__)
 
 NUM_CHECKED_PASSES = 12
 """How many losses a loop shows to `LossCheck`. Chosen, so that some of them have equally many samples."""
@@ -170,6 +174,25 @@ class LossCheck:
             return False
         checksum = constant.float().sum().nan_to_num().item()
         return self._checksums.setdefault(key, checksum) != checksum
+
+
+class MissingCountWarning:
+    """Warns once if the first losses of a task, which has not counted their items, have a varying number."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._check = LossCheck(model)
+        self._remaining_passes = NUM_CHECKED_PASSES
+
+    def observe(self, loss: Tensor, num_samples: int) -> None:
+        """Call before the backward pass."""
+        if self._remaining_passes == 0:
+            return
+        self._remaining_passes -= 1
+        with untimed():
+            has_varying_count = self._check.has_varying_count(loss, num_samples)
+        if has_varying_count:
+            self._remaining_passes = 0
+            logger.warning("In this task, %s; return (loss, number of items) from its loss function", VARYING_COUNT)
 
 
 def _children(node: Any) -> list[Any]:
