@@ -19,7 +19,7 @@ from geartrain.auto import rule
 from geartrain.auto.choice import describe_forecast, describe_untimed, list_values, parse_choice
 from geartrain.auto.drift_deadline import DriftDeadline
 from geartrain.auto.hardware import memory_for_exchange
-from geartrain.auto.links import LinkProbe, MeasuredLink, measure_node_links
+from geartrain.auto.links import MeasuredLink, measure_node_links
 from geartrain.auto.review import (
     MIN_REVIEW_STEPS,
     MODELS_PER_CHANGE,
@@ -86,7 +86,6 @@ class AdaptiveHooks(SwitchingHooks):
         ctx: The context of all workers of this launch, even if the exchange runs between sharded replicas.
         first: The strategy to start with. Its layout stays.
         forecast: The figures that were printed for it, if any.
-        first_probe: This node's link as measured for the first choice, which the first review need not measure again.
     """
 
     def __init__(
@@ -97,13 +96,11 @@ class AdaptiveHooks(SwitchingHooks):
         first: Strategy,
         limits: AdaptationLimits,
         forecast: Forecast | None = None,
-        first_probe: LinkProbe | None = None,
     ) -> None:
         self._launch_ctx = ctx
         self.chooser = chooser
         self._first = first
         self._limits = limits
-        self._first_probe = first_probe
         members = self._current_members()
         self._state = ReviewState(
             members=members,
@@ -272,10 +269,6 @@ class AdaptiveHooks(SwitchingHooks):
         state = self._state
         if self._reviews_within_period:  # this may have been the first round of a new node
             state.members = self._current_members()
-        for observation in review.observations:
-            if observation.probe is not None:
-                state.links[observation.node] = observation.probe.link
-                state.probe_seconds = observation.probe.seconds
         num_steps = state.step - state.last_review
         state.seconds_since_probe += num_steps * review.step_seconds
         state.last_review = state.step
@@ -330,7 +323,7 @@ class AdaptiveHooks(SwitchingHooks):
 
         if review.allows_standby and not self._is_worth_measuring(review):
             state.has_new_members = has_new_members  # their shares may not have settled yet
-            self._compare_with_fastest_node(review)
+            self._compare_with_main_node(review)
             return
 
         state.expected_seconds = state.expected_seconds or review.step_seconds
@@ -346,13 +339,16 @@ class AdaptiveHooks(SwitchingHooks):
         if should_choose and not is_ideal:
             self._choose_again(review, probes=are_links_stale, has_new_members=has_new_members)
         elif review.allows_standby:
-            self._compare_with_fastest_node(review)
+            self._compare_with_main_node(review)
 
     def _is_worth_measuring(self, review: Review) -> bool:
-        """Return whether any exchange could make these nodes faster than one, for long enough to matter."""
-        _, lone_seconds = review.fastest_node(self._state.lone_seconds)
-        computes_faster = _MIN_COMPUTE_SPEEDUP * review.compute < lone_seconds
+        """Return whether any exchange could make these nodes faster than the main node, for long enough to matter."""
+        computes_faster = _MIN_COMPUTE_SPEEDUP * review.compute < self._main_node_seconds(review)
         return computes_faster and self._pays_back(self._state.probe_seconds, review)
+
+    def _main_node_seconds(self, review: Review) -> float:
+        """Return the step time of the main node alone. No other node can train without it."""
+        return review.seconds_alone(self._state.lone_seconds)[review.nodes[0]]
 
     def _pays_back(self, seconds: float, review: Review) -> bool:
         return self._remaining_steps * review.step_seconds >= PAYBACK * seconds
@@ -375,10 +371,10 @@ class AdaptiveHooks(SwitchingHooks):
         wait = review.round_seconds(self.exchange) / exchange.steps_per_period
         self._change(exchange, reason, review, step_seconds=review.compute + wait)
 
-    def _compare_with_fastest_node(self, review: Review) -> None:
-        """Leave the job to one node if the measured steps, whatever was predicted, are slower than that node's."""
+    def _compare_with_main_node(self, review: Review) -> None:
+        """Leave the job to the main node if the measured steps, whatever was predicted, are slower than that node's."""
         state = self._state
-        fastest, seconds = review.fastest_node(state.lone_seconds)
+        seconds = self._main_node_seconds(review)
         factor = rule.step_factor(self.exchange, replicas=review.num_replicas)
         if factor * review.step_seconds <= seconds:
             state.slow_reviews = 0
@@ -389,9 +385,9 @@ class AdaptiveHooks(SwitchingHooks):
             return
         reason = (
             f"{len(review.nodes)} nodes took {format_time(factor * review.step_seconds)} for the progress that the "
-            f"fastest makes in {format_time(seconds)}"
+            f"main node makes in {format_time(seconds)}"
         )
-        self._stand_by([node for node in review.nodes if node != fastest], review, reason)
+        self._stand_by(review.nodes[1:], review, reason)
 
     def _choose_again(self, review: Review, *, probes: bool, has_new_members: bool) -> None:
         state = self._state
@@ -477,7 +473,7 @@ class AdaptiveHooks(SwitchingHooks):
         node = self._node
         assert node.record is not None, "this node has taken part in the review"
         state = self._state
-        _, step_seconds = review.fastest_node(state.lone_seconds)
+        step_seconds = self._main_node_seconds(review)
         trial_seconds = state.probe_seconds + self._transfer_seconds(review) + MIN_REVIEW_STEPS * review.wait
         if node.id in node_ids:
             is_confirmed = node.id in state.former_standby
@@ -590,9 +586,7 @@ class AdaptiveHooks(SwitchingHooks):
 
     @property
     def _is_leader(self) -> bool:
-        record = self._node.record
-        is_first_node = record is not None and next(iter(record.reports), None) == self._node.id
-        return is_first_node and self._launch_ctx.rank == 0
+        return self._node.is_main and self._launch_ctx.rank == 0
 
     def _gather(self, value: dict[str, Any] | None) -> list[dict[str, Any]]:
         """Return the values of all workers of all nodes that have one. A node that has dropped out gets none."""
@@ -617,7 +611,6 @@ class AdaptiveHooks(SwitchingHooks):
             model_bytes=self._model_bytes,
             memory=memory_for_exchange(ctx, self._loop.model),
             has_gpu=ctx.device.type == "cuda",
-            probe=self._first_probe if self._state.last_review == 0 else None,
         )
         is_member = ctx.roster is None or ctx.roster.is_member
         observations = [WorkerObservation(**each) for each in self._gather(own.model_dump() if is_member else None)]

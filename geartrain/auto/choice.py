@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from geartrain.auto import rule
 from geartrain.auto.candidates import AutoCandidate
 from geartrain.auto.job import AutoJob, has_local_data
-from geartrain.auto.links import LinkProbe
 from geartrain.auto.search import AutoSearch
 from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_memory, format_time
@@ -48,9 +47,7 @@ class Choice:
         reasons: Further lines, by label.
         speeds: The speed of each node, to which its share of the batch is proportional; None for equal shares.
         active_ranks: The workers that train, or None for all.
-        standby_steps: If this node of an elastic job is not among them, the steps until it is tried again.
         spec, forecast: The run that was predicted, and the result. None if nothing was predicted.
-        own_probe: What this node of an elastic job has measured of its link, if anything.
     """
 
     strategy: Strategy
@@ -58,10 +55,8 @@ class Choice:
     reasons: dict[str, str]
     speeds: tuple[float, ...] | None = None
     active_ranks: tuple[int, ...] | None = None
-    standby_steps: int = 0
     spec: RunSpec | None = None
     forecast: Forecast | None = None
-    own_probe: LinkProbe | None = None
 
     @property
     def step_time(self) -> float | None:
@@ -280,7 +275,5 @@ def _describe_nodes(job: AutoJob, best: AutoCandidate) -> str:
 
 
 def _node_name(job: AutoJob, node: int) -> str:
-    if job.node_names:
-        return job.node_names[node]
     group, _ = job.placement.cluster.node(node)
     return group.name if group.count == 1 else job.placement.cluster.node_name(node)

@@ -43,7 +43,6 @@ class Hardware:
 
     Attributes:
         nodes: The node of each worker.
-        node_names: See `Members`.
         step_times: Each worker's seconds for forward and backward, or None if they were not measured.
         samples: The mean number of samples in that time.
         has_gpus: Whether all workers compute on GPUs.
@@ -53,12 +52,9 @@ class Hardware:
         within_node: The slowest link within a node, or None if none was measured.
         is_elastic: Whether the nodes commit their rounds through a server.
         is_step_estimated: Whether this node's step time comes from its speed at multiplying matrices.
-        own_rank: This worker's index in `nodes`. It, `is_step_estimated` and `probe_seconds` do not affect the choice.
-        probe_seconds: How long this worker took to measure the links.
     """
 
     nodes: tuple[int, ...]
-    node_names: tuple[str, ...] = ()
     step_times: tuple[float, ...] | None = None
     samples: float = 1.0
     memory: int
@@ -68,8 +64,6 @@ class Hardware:
     within_node: MeasuredLink | None = None
     is_elastic: bool = False
     is_step_estimated: bool = False
-    own_rank: int = 0
-    probe_seconds: float = 0.0
 
     @property
     def network(self) -> MeasuredLink | None:
@@ -163,7 +157,6 @@ def measure_hardware(ctx: Context, members: Members, step_time: float | None, sa
     seconds, all_samples, memories, has_gpus = zip(*gather_numbers(ctx, members, own), strict=True)
     return Hardware(
         nodes=members.nodes,
-        node_names=members.node_names,
         step_times=seconds if all(seconds) else None,
         samples=sum(all_samples) / len(all_samples),
         memory=int(min(memories)),
@@ -171,7 +164,6 @@ def measure_hardware(ctx: Context, members: Members, step_time: float | None, sa
         node_memories=tuple(int(min(memories[rank] for rank in ranks)) for _, ranks in sorted(ranks_by_node.items())),
         links=links,
         within_node=within_node,
-        is_elastic=ctx.elastic is not None,
     )
 
 

@@ -82,7 +82,6 @@ class AutoJob:
         drift_deadline: Given if the job has no `task`, and its nodes read their own data.
         allows_splitting: Whether the model may be sharded or pipelined.
         disk_by_rank: The disk of each worker, if they share no folder. No tensor can be sharded across disks.
-        node_names: The names of the nodes, if they are not those in the cluster.
     """
 
     workload: Workload
@@ -100,7 +99,6 @@ class AutoJob:
     drift_deadline: DriftDeadline | None = None
     allows_splitting: bool = True
     disk_by_rank: tuple[int, ...] = ()
-    node_names: tuple[str, ...] = ()
 
     @property
     def all_ranks(self) -> tuple[int, ...]:

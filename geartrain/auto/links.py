@@ -37,14 +37,6 @@ class MeasuredLink:
     bandwidth: float
 
 
-@dataclass(frozen=True, kw_only=True)
-class LinkProbe:
-    """One node's link, and the seconds that measuring the links of all nodes took."""
-
-    link: MeasuredLink
-    seconds: float
-
-
 def measure_node_links(
     ctx: Context, members: Members, model_bytes: int = _LAST_MESSAGE_BYTES
 ) -> tuple[MeasuredLink, ...]:

@@ -15,7 +15,7 @@ from geartrain.auto.choice import choose
 from geartrain.auto.drift_deadline import DriftDeadline
 from geartrain.auto.hardware import Hardware, describe_link, untraced_workload, with_step_times
 from geartrain.auto.job import AutoJob
-from geartrain.auto.links import LinkProbe, MeasuredLink, slowest_link
+from geartrain.auto.links import MeasuredLink, slowest_link
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_time
 from geartrain.core.adaptation import StrategyChange
@@ -108,7 +108,6 @@ class WorkerObservation(BaseModel):
         drift: See `DriftMonitor`.
         model_bytes: The size of the weights that it exchanges.
         memory: Bytes of its device for the weights, their gradients and moments, and the exchange.
-        probe: In the job's first review, what its node has measured before the first step.
     """
 
     node: str
@@ -118,7 +117,6 @@ class WorkerObservation(BaseModel):
     model_bytes: int
     memory: int
     has_gpu: bool
-    probe: LinkProbe | None = None
 
 
 class Proposal(BaseModel):
@@ -145,7 +143,7 @@ class Review:
     Attributes:
         replica_size: The workers that together hold one model.
         batch, speeds: If shares follow speed, the global batch size and the samples per second of each node.
-        allows_standby: Whether the fastest node could take the whole batch.
+        allows_standby: Whether the main node could take the whole batch.
     """
 
     observations: Sequence[WorkerObservation]
@@ -163,8 +161,8 @@ class Review:
         if batch is None or not measured or any(member.local_samples for member in record.members):
             return self
         speeds = {node: report.speed or min(measured) for node, report in zip(self.nodes, reports, strict=True)}
-        fastest = record.reports[max(speeds, key=speeds.__getitem__)]
-        return replace(self, batch=batch, speeds=speeds, allows_standby=(fastest.max_share or batch) >= batch)
+        max_share = record.reports[record.main_id].max_share or batch
+        return replace(self, batch=batch, speeds=speeds, allows_standby=max_share >= batch)
 
     @property
     def nodes(self) -> list[str]:
@@ -200,17 +198,21 @@ class Review:
 
     def fastest_node(self, lone_seconds: Mapping[str, float]) -> tuple[str, float]:
         """Return the node that would be fastest alone, and its step time."""
+        return min(self.seconds_alone(lone_seconds).items(), key=lambda item: item[1])
+
+    def seconds_alone(self, lone_seconds: Mapping[str, float]) -> dict[str, float]:
+        """Return the step time that each node would have alone. In an elastic job, the main node is the first."""
         seconds = {}
         if self.batch is None or self.speeds is None:  # assume that all workers have equal shares
             for node in self.nodes:
                 computes = [each.compute or self.compute for each in self.observations if each.node == node]
                 seconds[node] = max(computes) * len(self.observations) / len(computes)
-            return min(seconds.items(), key=lambda item: item[1])
+            return seconds
         for node, speed in self.speeds.items():
             # A speed that was measured on a small share underestimates a node with a fixed cost per step.
             estimate = min(self.batch / speed, lone_seconds.get(node, math.inf))
             seconds[node] = max(estimate, *(each.compute or 0.0 for each in self.observations if each.node == node))
-        return min(seconds.items(), key=lambda item: item[1])
+        return seconds
 
 
 def propose(
@@ -255,6 +257,8 @@ def propose(
         drift_deadline=drift_deadline,
     )
     choice = choose(job)
+    if choice.active_ranks is not None and 0 not in choice.active_ranks:  # the main node takes part in every round
+        choice = choose(replace(job, keeps_all_nodes=True))
     assert choice.forecast is not None, "`choose` predicts"
     active = {names[nodes[rank]] for rank in choice.active_ranks or job.all_ranks}
     reason = (

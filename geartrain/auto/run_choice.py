@@ -71,10 +71,6 @@ _MIN_SECONDS_TO_MEASURE = 30.0
 _MAX_TRACE_ERROR = 20.0
 """A step that takes this many times as long as its trace has other work than its operators, not just a slow device."""
 
-_TRIAL_SECONDS = 2.0
-_LATENCIES_PER_TRIAL = 50
-"""What trying a standby node costs besides its transfers, mostly to measure its link; chosen, not measured."""
-
 _DTYPES = {"fp16": torch.float16, "bf16": torch.bfloat16}
 
 _FLOP_PER_PARAMETER = 6
@@ -90,7 +86,6 @@ def choose_for_run(request: ChoiceRequest) -> Resolution:
     if request.elastic is not None:  # the job divides its batch itself
         return Resolution(
             strategy=choice.strategy,
-            standby_steps=choice.standby_steps,
             choice=choice.lines(),
             forecast=choice.forecast,
             create_adapter=create_adapter,
@@ -138,7 +133,6 @@ def _adapter_factory(auto: Auto, request: ChoiceRequest, choice: Choice) -> Adap
         first=strategy,
         limits=limits,
         forecast=choice.forecast,
-        first_probe=choice.own_probe,
     )
 
 
@@ -190,12 +184,11 @@ class _Chooser:
 
         launch = current_launch(run.engine)
         elastic = self.request.elastic
-        if elastic is not None:  # a node that joins a running job need not load and time another copy of the model
+        if elastic is not None and not elastic.is_main:
             from geartrain.elastic.lookup import look_up_job  # other runs need no NATS client
 
-            running = launch.on_rank_zero(lambda: look_up_job(Invite.load(elastic.invite)))
-            if running is not None:
-                return self._choice_of_job(running.strategy)
+            running = launch.on_rank_zero(lambda: look_up_job(Invite.load(elastic.invite), elastic.timeout))
+            return self._choice_of_job(running.strategy)
 
         nominal = min(launch.all_gather(self._nominal_hardware()), key=lambda hardware: hardware.memory)
         job = self._job_on(nominal)
@@ -206,61 +199,17 @@ class _Chooser:
 
         program = _HardwareMeasurement(
             task=self.request.task,
-            samples=self._samples_to_time(),
+            samples=math.ceil(run.batch / run.workers),
             times_step=plain.fits_with_margin and self._weights_fit(nominal),
             flop_per_sample=job.workload.model_flop if self.request.workload is not None else None,
             dtype=_DTYPES.get(job.workload.dtype, torch.float32),
             nominal=None if run.engine == "real" else nominal,
-            elastic=self.request.elastic,
         )
         record = self.request.engine.run(program, run.cluster, workers=run.workers, seed=self.request.options.seed)
         if record.interrupted:
             raise KeyboardInterrupt(record.interrupted)
-        found: Hardware | str = launch.on_rank_zero(lambda: record.results[0])
-        if isinstance(found, str):
-            return self._choice_of_job(found)
-        if self.request.elastic is not None and not found.links:
-            return choose_by_memory(self._job_on(found), _ALONE)
-        job = self._job_on(found)
-        choice = self._choose_checked(job)
-        if self.request.elastic is not None:
-            own_probe = LinkProbe(link=found.links[found.nodes[found.own_rank]], seconds=found.probe_seconds)
-            choice = replace(self._with_standby_nodes(job, choice, found), own_probe=own_probe)
-        return choice.with_reason("Measured", found.describe())
-
-    def _samples_to_time(self) -> int:
-        """Return the size of the batch on which each worker times its step."""
-        if self.request.options.micro_batch:
-            return self.request.options.micro_batch
-        run = self.request.run
-        samples = math.ceil(run.batch / run.workers)
-        # An elastic node uses its step time only if another node shares the batch. Batch norm needs two samples.
-        if self.request.elastic is not None and samples > 2:
-            return math.ceil(samples / 2)
-        return samples
-
-    def _with_standby_nodes(self, job: AutoJob, on_all_nodes: Choice, hardware: Hardware) -> Choice:
-        """Choose the nodes of an elastic job. The layout stays one that fits on all, since any may take over."""
-        layout = on_all_nodes.strategy
-        choice = choose(replace(job, fixed_layout=layout, keeps_all_nodes=False))
-        if choice.active_ranks is None:
-            return choice
-        if hardware.step_times is not None:
-            # One or two passes cannot show that a node is too slow. The job's shares follow its real steps anyway.
-            fastest = (min(hardware.step_times),) * len(hardware.nodes)
-            equal_nodes = self._job_on(replace(hardware, step_times=fastest))
-            if choose(replace(equal_nodes, fixed_layout=layout, keeps_all_nodes=False)).active_ranks is None:
-                return on_all_nodes
-        if hardware.own_rank in choice.active_ranks:
-            return choice
-
-        assert choice.step_time is not None, "`choose` predicts"
-        link = hardware.links[hardware.nodes[hardware.own_rank]]
-        # The node downloads the state, and then exchanges about as much again until its review.
-        transfer_seconds = 2 * MODELS_PER_CHANGE * job.workload.gradient_bytes / link.bandwidth
-        trial_seconds = _TRIAL_SECONDS + _LATENCIES_PER_TRIAL * link.latency + transfer_seconds
-        steps = standby_steps(trial_seconds / choice.step_time, self.request.options.steps, is_confirmed=False)
-        return replace(choice, standby_steps=steps)
+        found: Hardware = launch.on_rank_zero(lambda: record.results[0])
+        return self._choose_checked(self._job_on(found)).with_reason("Measured", found.describe())
 
     def _choice_of_job(self, strategy: str) -> Choice:
         """Adopt the strategy of an elastic job. Its figures arrive with the job's state, and are printed then."""
@@ -307,8 +256,8 @@ class _Chooser:
         return self.request.workload is not None or min_replica_bytes(self.request.task) < hardware.memory
 
     def _reason_not_to_measure(self, step_time: float) -> str | None:
-        if self.request.elastic is not None:  # the others may have chosen already
-            return None
+        if self.request.elastic is not None:
+            return _ALONE
         if self.request.run.workers == 1:
             return "one worker has nothing to exchange"
         if self.request.run.engine != "real":
@@ -345,7 +294,7 @@ class _Chooser:
         batch = max(run.batch, len(hardware.nodes))  # an elastic job may have more workers than samples
         placement = with_step_times(cluster, hardware, workload, compute_model)
         set_node_speeds(placement, workload, batch, compute_model)
-        job = replace(self._job(workload, placement, compute_model, batch), node_names=hardware.node_names)
+        job = self._job(workload, placement, compute_model, batch)
         return replace(job, allows_splitting=False) if is_trace_misleading else job
 
     def _is_trace_misleading(self, workload: Workload, cluster: Cluster, hardware: Hardware) -> bool:
@@ -413,7 +362,7 @@ def _is_too_short(steps: int, step_time: float, is_on_one_machine: bool) -> bool
 
 @dataclass(frozen=True, kw_only=True)
 class _HardwareMeasurement:
-    """What every rank runs. It returns the hardware, or the strategy of the job that is already running.
+    """What every rank runs. It returns the hardware.
 
     Attributes:
         times_step: Whether a device has room for the whole model and `samples` samples.
@@ -427,18 +376,8 @@ class _HardwareMeasurement:
     flop_per_sample: float | None
     dtype: torch.dtype
     nominal: Hardware | None
-    elastic: ElasticConfig | None
 
-    def __call__(self, ctx: Context) -> Hardware | str:
-        if self.elastic is None:
-            return self._measure(ctx)
-        join_job(ctx, self.elastic.invite, self.elastic.timeout)
-        assert ctx.elastic is not None
-        with closing(ctx.elastic):
-            ctx.elastic.announce_timing()
-            return self._measure(ctx)
-
-    def _measure(self, ctx: Context) -> Hardware | str:
+    def __call__(self, ctx: Context) -> Hardware:
         seconds = None
         if self.times_step:
             seconds = tuple(measure_step_times(ctx, self.task, self.samples))
@@ -448,17 +387,6 @@ class _HardwareMeasurement:
         if own_seconds is None and self.flop_per_sample:
             own_seconds = estimate_step_time(ctx, self.samples * self.flop_per_sample, self.dtype)
         memory = device_memory(ctx.device, ctx.nodes.count(ctx.nodes[ctx.rank]))
-
-        def measure(members: Members) -> Hardware:
-            begin = ctx.clock.now()
-            hardware = measure_hardware(ctx, members, own_seconds, self.samples, memory)
-            return replace(
-                hardware,
-                own_rank=members.group.rank(),
-                is_step_estimated=not self.times_step,
-                probe_seconds=ctx.clock.now() - begin,
-            )
-
-        if ctx.elastic is None:
-            return measure(Members(group=ctx.workers, nodes=ctx.nodes))
-        return ctx.elastic.find_strategy_or_measure(measure)
+        members = Members(group=ctx.workers, nodes=ctx.nodes)
+        hardware = measure_hardware(ctx, members, own_seconds, self.samples, memory)
+        return replace(hardware, is_step_estimated=not self.times_step)

@@ -236,10 +236,10 @@ class AutoHooks(AdaptiveHooks):
     def prepare_to_join(self) -> None:
         """Adopt the job's local steps now, since only then can this node download the state without a pause."""
         node = self._ctx.elastic
-        if node is None or self._state.step > 0:  # the job may have to continue from this node's checkpoint
+        if node is None or node.is_main:
             return
-        job = node.find_job()
-        if job is None or job.chooser != self.chooser:  # another job refuses this node, and says why
+        job = node.wait_for_job()
+        if job.chooser != self.chooser:  # another job refuses this node, and says why
             return
         exchange = parse_choice(job.strategy)
         if isinstance(exchange, LocalSGD):

@@ -1,21 +1,22 @@
-"""The record of an elastic job: the one value on the server that all nodes agree on. It needs no PyTorch."""
+"""The record of an elastic job: what its main node has decided, and tells all others. It needs no PyTorch."""
 
 from __future__ import annotations
 
 import math
+from enum import StrEnum
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeInt, PositiveFloat, PositiveInt
 
 from geartrain.common.recipe import Recipe
 
-# The record is written in every round, so its lists are bounded.
-_MAX_BRANCHES = 64
+# The record is sent in every round, so its lists are bounded.
 _MAX_EVENTS = 16
 _MAX_EVICTED = 64
 
 Identifier = Annotated[str, Field(pattern=r"^[A-Za-z0-9-]{1,64}$")]
-EventKind = Literal["joined", "left", "failed", "evicted", "repaired", "rejected", "restored", "rolled back"]
+EventKind = Literal["joined", "refused", "left", "failed", "late", "evicted", "repaired", "rejected"]
+StandbyReason = Literal["slow", "requested", "late"]
 
 
 class Message(BaseModel):
@@ -33,7 +34,7 @@ class Message(BaseModel):
 
 
 class JobSpec(Message):
-    """What a job trains. The node that creates the job defines it, and a node that differs is refused.
+    """What a job trains. The main node defines it, and a node that differs is refused.
 
     Attributes:
         name: A label for the user, which is not compared.
@@ -43,10 +44,12 @@ class JobSpec(Message):
         recipe: A description or checksum of each thing that must be equal on all nodes, by its name.
         batch: The global batch size, or None if each node loads its own batches.
         microbatch: If the loss couples its samples, the size of which shares are multiples. It is not compared.
+        share_unit: Otherwise shares are multiples of this, if the batch allows it. It is not compared either.
         loader_batch: The batch size of a script's loader, of which a step may accumulate several.
-        steps: The length of the job, or None if only the loop knows it.
+        steps: The length of the job, or None if only the loop knows it. Other nodes follow it.
         steps_per_epoch: For showing progress, if it is known. It is not compared.
         repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
+        settings: Further options of the main node that the others take over, so they are not compared.
     """
 
     name: str = ""
@@ -55,58 +58,12 @@ class JobSpec(Message):
     recipe: Recipe = {}
     batch: PositiveInt | None = None
     microbatch: PositiveInt | None = None
+    share_unit: PositiveInt = 2
     loader_batch: PositiveInt | None = None
     steps: NonNegativeInt | None = None
     steps_per_epoch: float | None = None
     repeats_steps: bool = False
-
-
-class State(Message):
-    """Identifies the shared training state after a commit, and its ancestry.
-
-    History can fork only where the job continues without a node, which may have seen a commit that the store has lost.
-    A new branch begins at each such point, so the list of branches describes all ancestors.
-
-    Attributes:
-        id: The ID of the round that produced it. For the initial state, a checksum of the weights.
-        index: The number of its ancestors.
-        branches: The ID and the index of the first state of each branch that leads here, oldest first.
-    """
-
-    id: Identifier
-    index: NonNegativeInt = 0
-    branches: tuple[tuple[Identifier, NonNegativeInt], ...] = ()
-
-    def child(self, state_id: str, *, starts_branch: bool) -> State:
-        """Return the state that follows this one."""
-        branches = self.branches
-        if starts_branch or not branches:
-            branches = (*branches, (state_id, self.index + 1))
-        return State(id=state_id, index=self.index + 1, branches=branches[-_MAX_BRANCHES:])
-
-    def common_index(self, other: State) -> int:
-        """Return the index of the newest state in the histories of both, which must belong to the same job."""
-        own_ends = self._branch_ends()
-        other_ends = other._branch_ends()
-        shared = [min(end, other_ends[branch]) for branch, end in own_ends.items() if branch in other_ends]
-        if shared:
-            return max(shared)
-        older, newer = sorted([self, other], key=lambda state: state.index)
-        if newer.branches and older.index < newer.branches[0][1]:  # from before the oldest branch that is still listed
-            return older.index
-        return 0
-
-    def descends_from(self, other: State) -> bool:
-        """Return whether `other` is an earlier state in the history of this one."""
-        return other.index < self.index and self.common_index(other) == other.index
-
-    def _branch_ends(self) -> dict[str, int]:
-        ends = {}
-        end = self.index
-        for branch, first in reversed(self.branches):
-            ends[branch] = end
-            end = first - 1
-        return ends
+    settings: dict[str, JsonValue] = {}
 
 
 class ReplicaSummary(Message):
@@ -124,7 +81,7 @@ class LearningRates(Message):
         values: The index of the step, that of the optimizer, and its mean over the parameter groups.
         max_lag: The steps that this node has skipped, which the schedule may not have counted. None if its optimizer
             adapts the learning rate.
-        mismatch: Describes a learning rate of the most senior node that no skipped step explains.
+        mismatch: Describes a learning rate of the main node that no skipped step explains.
     """
 
     values: tuple[tuple[NonNegativeInt, NonNegativeInt, float], ...] = ()
@@ -152,7 +109,7 @@ def is_same_learning_rate(one: float, other: float) -> bool:
 
 
 class Report(Message):
-    """What a node tells the others when it acknowledges a round.
+    """What a node tells the main node when it acknowledges a round.
 
     Attributes:
         samples, compute_seconds: What it has processed since the last commit, and the time for that without waiting.
@@ -161,7 +118,10 @@ class Report(Message):
         job_samples: The samples in the global batches of those steps, or 0 if it does not know them.
         speed: See `Member`. None keeps the previous value.
         max_share: The most samples of a global batch that it can take, if there is a limit.
-        wants_standby: Whether it asks to get no share, as long as the others can take the whole batch.
+        standby_steps: See `ElasticNode.request_standby`.
+        sums: Further values of its loop, which are added up over its workers.
+        local_position: How far it has read its own data, if it has any; see `Member.data_id`.
+        has_skipped: Whether the script has skipped the batch on any of its workers.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
         learning_rates: Those of its local steps, if no scheduler in the recipe sets them.
@@ -181,7 +141,10 @@ class Report(Message):
     job_samples: NonNegativeInt = 0
     speed: PositiveFloat | None = None
     max_share: NonNegativeInt | None = None
-    wants_standby: bool = False
+    standby_steps: NonNegativeInt = 0
+    sums: dict[str, float] = {}
+    local_position: NonNegativeInt | None = None
+    has_skipped: bool = False
     has_overflow: bool = False
     data_checksum: tuple[int, int] | None = None
     learning_rates: LearningRates = LearningRates()
@@ -206,12 +169,14 @@ class Member(Message):
         name, device: Labels for the user.
         shards: The shard of the model that each of its workers holds.
         speed: Samples per second of compute, or None until it is measured.
-        max_share, wants_standby: See `Report`.
-        min_share, local_samples: See `Capacity`.
+        max_share: See `Report`.
+        min_share, local_samples, needs_share: See `Capacity`.
+        data_id: Identifies its own data, also in a later launch. The job keeps its position under this name.
+        prefetch_steps: For how many steps its loader reads ahead, and so needs to know its share in advance.
         start, stop: Its range of each global batch. If that is empty, it only follows the exchanges.
+        next_start, next_stop: The same from `JobRecord.next_shares_step` on.
         strikes: The number of consecutive rounds in which its contribution was rejected.
         is_muted: Whether it must give its contribution to this round a weight of zero.
-        needs_repair: Whether it must download the state although it has seen every commit.
     """
 
     id: Identifier
@@ -220,18 +185,31 @@ class Member(Message):
     shards: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
     speed: float | None = None
     max_share: NonNegativeInt | None = None
-    wants_standby: bool = False
     min_share: PositiveInt = 1
     local_samples: PositiveInt | None = None
+    needs_share: bool = False
+    data_id: str | None = None
+    prefetch_steps: NonNegativeInt = 0
     start: NonNegativeInt = 0
     stop: NonNegativeInt = 0
+    next_start: NonNegativeInt = 0
+    next_stop: NonNegativeInt = 0
     strikes: NonNegativeInt = 0
     is_muted: bool = False
-    needs_repair: bool = False
+
+    @property
+    def share(self) -> range:
+        """Its positions in each global batch."""
+        return range(self.start, self.stop)
+
+    @property
+    def next_share(self) -> range:
+        """Its positions after the planned change of the shares. Empty if there is none."""
+        return range(self.next_start, self.next_stop)
 
 
 class Event(Message):
-    """A change in the job. Events are numbered from 1, and `time` is the Unix time on the node that wrote it."""
+    """A change in the job. Events are numbered from 1, and `time` is the Unix time on the main node."""
 
     number: PositiveInt
     kind: EventKind
@@ -253,32 +231,45 @@ def describe_event(name: str, kind: str, step: int) -> str:
         "evicted": "was evicted",
         "repaired": "is being repaired",
         "rejected": "had its update rejected",
-        "restored": "restored the job's record",
-        "rolled back": "rolled the job back",
+        "refused": "could not join",
+        "late": "was late",
     }
     return f"{name} {verbs.get(kind, kind)} after step {step}"
 
 
+class JobPhase(StrEnum):
+    """What the main node is doing."""
+
+    STARTING = "starting"  # it listens for another main node
+    WAITING = "waiting"  # the job has fewer than its minimum number of nodes
+    TRAINING = "training"
+    FINISHED = "finished"  # the committed state is the final model
+    STOPPED = "stopped"  # it has left before the end
+
+
 class JobRecord(Message):
-    """An elastic job. It changes only by compare-and-set.
+    """An elastic job, from one start of its main node on. Only that node changes it.
 
     Attributes:
-        server_id: A checksum of the public part of the invite, which outlives the server's store.
-        predecessors: The jobs whose records this one has replaced. None of them is ever restored over it.
-        round_id: Names the one round that may be committed on top of this record. Every write draws a new one.
-        origin: The ID of the state from which the job began.
-        state: The last committed state.
-        starts_branch: Whether the next commit begins a new branch; see `State`.
+        main_id, start_time: The ID of the main node, and the Unix time at which it began.
+        revision: Counts the changes of the record.
+        round_id: Names the one round that may be committed next.
+        state_id: Names the last committed state, by the round that produced it. `num_commits` counts those rounds.
         step: The steps that are complete once that commit is applied, and so the position in the data. The members'
             shares apply from this step on.
-        members: The nodes that take part in the round, in order of seniority.
-        joining: The nodes for which the members pause before their next step, to send them the state.
+        next_shares_step: The step from which their next shares apply, if a change is planned.
+        imbalanced_since: The step since which other shares would have been clearly faster, if they would.
+        pause_step: The step before which the members wait, such as for joining nodes, if they must.
+        end_step: The steps after which the main node has begun to end the job, if it has.
+        members: The nodes that take part in the round. The main node is the first.
+        joining: The nodes for which the members pause, so that they can download the state.
+        standby: Why a node must wait outside the job for now, by its ID.
+        evicted: Why a node must leave for good, by its ID.
         reports: The acknowledgements of the last commit, by node ID.
-        evicted: The IDs of the evicted nodes. A fault may predate its detection, so all their checkpoints are suspect.
-        checkpoint_step: The step of the newest checkpoint that any node has reported.
-        is_finished: Whether `state` is the final model.
-        finished_nodes: The nodes that have left with the final model.
-        failure: Why all members must save and stop, if they must.
+        local_positions: The last committed `Report.local_position` of each `Member.data_id`.
+        waiting_for: The names of the nodes for which the main node has been waiting unusually long, if any.
+        checkpoint_step: The step of the main node's newest checkpoint.
+        failure: Why all nodes must stop, if they must.
         time: The Unix time of the last commit.
         step_seconds, throughput: Wall time per step and samples per second, smoothed over the recent commits.
         loss: The mean loss of the last commit that had samples.
@@ -287,22 +278,27 @@ class JobRecord(Message):
         events: The most recent ones, oldest first.
     """
 
-    job_id: Identifier
-    server_id: str = ""
-    predecessors: tuple[Identifier, ...] = ()
+    main_id: Identifier
+    start_time: float = 0.0
+    revision: NonNegativeInt = 0
+    phase: JobPhase = JobPhase.STARTING
     spec: JobSpec
     round_id: Identifier
-    origin: Identifier
-    state: State
-    starts_branch: bool = False
+    state_id: Identifier
+    num_commits: NonNegativeInt = 0
     step: NonNegativeInt = 0
-    members: tuple[Member, ...] = ()
+    next_shares_step: NonNegativeInt | None = None
+    imbalanced_since: NonNegativeInt | None = None
+    pause_step: NonNegativeInt | None = None
+    end_step: NonNegativeInt | None = None
+    members: Annotated[tuple[Member, ...], Field(min_length=1)]
     joining: tuple[Member, ...] = ()
+    standby: dict[str, StandbyReason] = {}
+    evicted: dict[str, str] = {}
     reports: dict[str, Report] = {}
-    evicted: tuple[Identifier, ...] = ()
+    local_positions: dict[str, NonNegativeInt] = {}
+    waiting_for: str | None = None
     checkpoint_step: NonNegativeInt | None = None
-    is_finished: bool = False
-    finished_nodes: tuple[Member, ...] = ()
     failure: str | None = None
     time: float = 0.0
     step_seconds: float | None = None
@@ -311,6 +307,35 @@ class JobRecord(Message):
     samples: NonNegativeInt = 0
     dropped_samples: int = 0
     events: tuple[Event, ...] = ()
+
+    @property
+    def main(self) -> Member:
+        """The main node."""
+        return self.members[0]
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the committed state is the final model."""
+        return self.phase is JobPhase.FINISHED
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the main node has finished the job, or has left it."""
+        return self.phase in (JobPhase.FINISHED, JobPhase.STOPPED)
+
+    def at_step(self, step: int) -> JobRecord:
+        """Return the record with the shares of `step`, which may be the planned ones."""
+        if self.next_shares_step is None or step < self.next_shares_step:
+            return self
+        members = []
+        for member in self.members:
+            members.append(member.replace(start=member.next_start, stop=member.next_stop, next_start=0, next_stop=0))
+        return self.replace(members=tuple(members), next_shares_step=None)
+
+    def share(self, node_id: str, step: int) -> range:
+        """Return a node's positions in the global batch of `step`, as far as they are known."""
+        member = self.at_step(step).member(node_id)
+        return range(0) if member is None else member.share
 
     def member(self, node_id: str) -> Member | None:
         """Return the member with this ID, if there is one."""
@@ -335,7 +360,7 @@ class JobRecord(Message):
         )
         evicted = self.evicted
         if kind == "evicted":
-            evicted = (*evicted, node.id)[-_MAX_EVICTED:]
+            evicted = dict([*evicted.items(), (node.id, detail)][-_MAX_EVICTED:])
         return self.replace(events=(*self.events, event)[-_MAX_EVENTS:], evicted=evicted)
 
     def without(self, node_id: str) -> JobRecord:
@@ -343,5 +368,4 @@ class JobRecord(Message):
         return self.replace(
             members=tuple(member for member in self.members if member.id != node_id),
             joining=tuple(member for member in self.joining if member.id != node_id),
-            starts_branch=True,
         )

@@ -1,7 +1,8 @@
 """What a training loop sees of an elastic job, whose nodes may fail, leave and join.
 
 Each node is a launch of its own, so its `Context` covers only its own workers. Nodes meet only in rounds; see
-`membership.py`. A loop runs like this:
+`membership.py`. One of them is the main node, which decides everything and always has the current model. A loop runs
+like this:
 
     node.begin(loop)
     while loop.step < steps and (assignment := node.begin_step()) is not None:
@@ -17,6 +18,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -64,7 +66,7 @@ class ElasticLoop:
         spec: What must be equal on all nodes. The node adds the shapes of the model.
         step: The number of steps that the job has completed. The node advances it.
         order_checksum: Identifies the initial data order. A node with another one must download the job's state.
-        final_source: The ID of the node whose model becomes the final one, if the loop selects the best.
+        has_final_model: Set on the main node if its buffers must not be averaged with the others' at the end.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], spec: JobSpec) -> None:
@@ -73,10 +75,10 @@ class ElasticLoop:
         self.spec = spec
         self.step = 0
         self.order_checksum = 0
-        self.final_source: str | None = None
+        self.has_final_model = False
 
     def introduce(self, node: Member) -> Member:
-        """Return this node's entry in the record, with any limits on its share that apply before its first report."""
+        """Return this node's entry in the record, with the limits on its share. Also called when it joins again."""
         return node
 
     def round_weight(self, assignment: Assignment) -> float:
@@ -100,6 +102,10 @@ class ElasticLoop:
     def speed_after_standby(self, steps: int) -> float | None:
         """Return the `Member.speed` with which the node joins again, after it was too slow for `steps` steps."""
         return None
+
+    def load_local_position(self, position: int) -> None:
+        """Called when this node joins, if the job has a `Report.local_position` for its `Member.data_id`."""
+        return
 
     def skip_update(self) -> None:
         """Called when a round has nothing to apply; see `Members.is_void`. It never is if the job `repeats_steps`."""
@@ -172,23 +178,25 @@ def load_optimizer_options(optimizer: Optimizer, groups: Sequence[Mapping[str, A
 
 
 class ElasticNode(ABC):
-    """This node's place in the job. All its workers call the methods at the same points, except for `leave`.
+    """This node's place in the job. All its workers call the methods at the same points, unless stated otherwise.
 
-    A node that drops out in the middle of a step completes it with rounds among its own workers, unless the job
-    `repeats_steps`. That result is never committed: the next `begin_step` replaces it with the job's state.
+    The main node never drops out. Another node that drops out in the middle of a step completes it with rounds among
+    its own workers, unless the job `repeats_steps`. That result is never committed: the next `begin_step` replaces it
+    with the job's state.
 
     Attributes:
         id: See `Member.id`.
+        is_main: Whether this is the main node.
         seed: Equal on the workers of this node, and different on other nodes.
         record: The newest record whose state this node has had. Equal on its workers, and None until it has joined.
         has_left: Whether this node has left the job for good. The loop must then save and stop.
-        failure: Why it has left, unless it was told to.
+        failure: Why it has left, unless it was told to, or its loop has ended before the job.
         final_step: The number of the job's steps, once it has ended and this node has the final model.
         rounds_by_num_nodes: How many of the strategy's rounds this node has completed, by the number of nodes in them.
     """
 
     id: str
-    is_main = False
+    is_main: bool
     seed: int
     record: JobRecord | None = None
     has_left = False
@@ -197,26 +205,12 @@ class ElasticNode(ABC):
     rounds_by_num_nodes: Counter[int]
 
     @abstractmethod
-    def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:
-        """Return these two fields of the job's `JobSpec`. If there is no job yet, the first node to ask sets them."""
+    def wait_for_job(self) -> JobSpec:
+        """Return what the main node trains, once there is one. Only other nodes call this, before `begin`.
 
-    @abstractmethod
-    def find_job(self) -> JobSpec | None:
-        """Return the job that is on the server, if any. Call this before `begin`. It waits for no other node."""
-
-    @abstractmethod
-    def announce_timing(self) -> None:
-        """Tell other new nodes that this one is timing its step, and will then call `find_strategy_or_measure`.
-
-        They wait a few seconds for it. This returns at once, and the node connects and discovers them in the
-        background. Call `close` if the timing fails.
-        """
-
-    @abstractmethod
-    def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
-        """Return the strategy of the job. If there is no job yet, run `measure` on all nodes that start together.
-
-        Call this before `membership`. If a node is lost, `measure` is called again without it.
+        Raises:
+            NodeRefusedError: If the main node has another version.
+            RunError: If none appears within the timeout.
         """
 
     @abstractmethod
@@ -247,15 +241,31 @@ class ElasticNode(ABC):
         Until `end_step` or `RepeatStep`, further calls return the same assignment.
 
         Raises:
-            NodeRefusedError: If the job refuses this node, or has ended before it arrived.
+            NodeRefusedError: If the job refuses this node, or if this is a second main node.
             RunError: If this node could not join within the timeout. It then has nothing new to save.
         """
+
+    @abstractmethod
+    def planned_share(self, step: int) -> range:
+        """Return this node's positions in the global batch of a later step, unless a node joins or is lost first."""
+
+    @abstractmethod
+    def busy(self) -> AbstractContextManager[None]:
+        """Return a block for long work that the job should wait for. Its time does not count toward any deadline.
+
+        One worker may call this alone. Compiling needs no such block.
+        """
+
+    @abstractmethod
+    def reload_state(self) -> None:
+        """Download the state at the next step, because this node has not applied a commit. Not on the main node."""
 
     @abstractmethod
     def request_standby(self, steps: int) -> None:
         """Give up this node's share at the next commit, if the others can take the batch. Call after `membership`.
 
         The node then waits in `begin_step` until `steps` steps have passed, a member is lost, or the job ends.
+        The main node cannot stand by.
         """
 
     @abstractmethod
@@ -264,7 +274,7 @@ class ElasticNode(ABC):
 
     @abstractmethod
     def all_gather(self, value: Any) -> list[Any] | None:
-        """Return a small JSON value from the first worker of each member, in order of seniority.
+        """Return a small JSON value from the first worker of each member, beginning with the main node.
 
         This is a round, so all members must call it at the same point, and all get the same list. A node that has
         dropped out gets None.
@@ -284,24 +294,35 @@ class ElasticNode(ABC):
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:
-        """Return the job's record for a checkpoint. Call it between steps, after the strategy's `state_dict`."""
+        """Return the job's part of the main node's checkpoint, such as the other nodes' positions in their own data.
+
+        Call it between steps, after the strategy's `state_dict`. It communicates with no other worker.
+        """
 
     @abstractmethod
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Tell the node, before `begin`, which of the job's states the loop has loaded."""
+        """Restore the result of `state_dict`, before `begin`. It has no effect on other nodes than the main one."""
 
     @abstractmethod
-    def leave(self) -> None:
-        """Leave at the next step, or give up the open round in a few seconds. Safe in any thread or signal handler."""
+    def leave(self, failure: str | None = None) -> None:
+        """Leave at the next step. One worker may call this alone, in any thread or signal handler.
+
+        After a few seconds, the node gives up its open round, and the main node commits it without the others.
+
+        Args:
+            failure: An error of this worker. The open round is then given up at once, on the main node too.
+        """
 
     @abstractmethod
     def finish(self, finish_strategy: Callable[[], None]) -> None:
-        """End the job for all nodes, and load its final model. `final_step` stays None if this node has left.
+        """Load the job's final model. On the main node, this ends the job for all.
+
+        Another node only leaves, unless the main node ends the job too. `final_step` then stays None.
 
         Args:
             finish_strategy: Runs the strategy's last rounds.
         """
 
     @abstractmethod
-    def close(self) -> None:
-        """Tell the others that this node is gone, and disconnect. Call this also after an error."""
+    def close(self, error: str | None = None) -> None:
+        """Tell the others that this node is gone, and disconnect. The main node shows the `error` of any worker."""

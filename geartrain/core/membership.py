@@ -29,7 +29,6 @@ class Members:
         group: Their process group. If the members can change, nothing else uses it, its collectives raise
             `RuntimeError` when a member is lost, and it needs no common launch order with other groups.
         nodes: Node index of each group rank.
-        node_names: In an elastic job, the name of each node.
         rejoined: Whether this worker was away, and has just received the shared state. What it has computed belongs
             to older weights, so its weight in this round must be zero.
         node_share: In an elastic job, a worker knows its weight only relative to the others of its node. This is the
@@ -42,7 +41,6 @@ class Members:
 
     group: dist.ProcessGroup
     nodes: tuple[int, ...]
-    node_names: tuple[str, ...] = ()
     rejoined: bool = False
     node_share: float = 1.0
     mixes_devices: bool = False

@@ -1,16 +1,17 @@
-"""Sends the job's state from a member to a joining node.
+"""Sends the job's state from the main node to a joining node.
 
 The joining node asks for it in its heartbeat. The transfer runs in threads, so that both keep following the protocol.
 
-If the strategy's rounds can be replayed, the node first follows a member that keeps training; see `replay.py`. Once it
-has the current state, it joins the open round with no share, and nobody has paused. If it falls behind, the members
-pause once: for the last updates, or for a new snapshot if the donor had to discard them.
+If the strategy's rounds can be replayed, the node first follows the main node, which keeps training; see `replay.py`.
+Once it has the current state, it joins the open round with no share, and nobody has paused. If it falls behind, the
+members pause once: for the last updates, or for a new snapshot if the main node had to discard them.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -20,7 +21,7 @@ from torch import Tensor
 
 from geartrain.common.job_record import Identifier, JobRecord, Member, Message
 from geartrain.elastic.channel import Channel
-from geartrain.elastic.presence import DownloadRequest, Peers, worker_address
+from geartrain.elastic.presence import DownloadRequest, Presence, worker_address
 from geartrain.elastic.protocol import JobLostError, random_id
 from geartrain.elastic.replay import StateCopy
 from geartrain.elastic.state_transfer import receive_state, send_state
@@ -30,7 +31,7 @@ from geartrain.elastic.workers import NodeWorkers
 logger = logging.getLogger(__name__)
 
 _MAX_FAILED_DOWNLOADS = 5
-_REMEMBERED_UPLOADS = 32
+_REMEMBERED_UPLOADS = 256
 _MAX_BACKLOG_SNAPSHOTS = 3  # bounds the copies that wait to be sent, in units of the snapshot's size
 _MAX_UPDATES_WITHOUT_GAIN = 4
 
@@ -42,6 +43,11 @@ class StateRoute(Message):
     donor: Member
     receiver: Member
     follows: bool = False
+
+    @property
+    def request(self) -> DownloadRequest:
+        """What the receiver tells the main node."""
+        return DownloadRequest(id=self.id, follows=self.follows)
 
 
 class _RunningTransfer:
@@ -80,7 +86,7 @@ class _RunningTransfer:
 
     def stop(self) -> None:
         """Return once the thread no longer reads the model."""
-        if not self.future.done():
+        if self.route.follows or not self.future.done():  # otherwise the other end would wait for more
             self._channel.abort("the transfer was cancelled")
         self._channel.close()
         self._executor.shutdown(cancel_futures=True)
@@ -89,11 +95,11 @@ class _RunningTransfer:
 class StateTransfers:
     """A node's transfers. Its first worker calls the `plan_` methods, and all workers then call the others."""
 
-    def __init__(self, transport: JobTransport, peers: Peers, workers: NodeWorkers) -> None:
+    def __init__(self, transport: JobTransport, workers: NodeWorkers) -> None:
         self._transport = transport
-        self._peers = peers
         self._workers = workers
         self._uploads: dict[str, _RunningTransfer] = {}
+        self._closed_uploads = deque[str](maxlen=_REMEMBERED_UPLOADS)
         self._download: _RunningTransfer | None = None
         self._download_errors: list[str] = []
         self._has_followed = False
@@ -122,49 +128,38 @@ class StateTransfers:
             self._smallest_lag = lag
             self._updates_without_gain = 0
 
-    def plan_uploads(self, record: JobRecord, *, is_paused: bool) -> tuple[StateRoute, ...]:
-        """Offer the state, and return the transfers that joining nodes have asked this one for."""
-        self._peers.announce(is_paused=is_paused)
-        own = self._peers.own
+    def plan_uploads(self, record: JobRecord, waiting: Sequence[Presence], *, is_paused: bool) -> tuple[StateRoute, ...]:
+        """Return the transfers that the `waiting` nodes have asked the main node for, and that can run now."""
         routes = []
-        for peer in self._peers.alive().values():
-            request = peer.download
-            if request is None or request.donor != own.node.id or request.id in own.closed_uploads:
+        for presence in waiting:
+            request = presence.download
+            if request is None or request.id in self._closed_uploads:
                 continue
             if request.follows:
-                is_served = peer.job_id == record.job_id and not record.is_finished
+                is_served = not record.is_finished
             else:
-                is_served = is_paused and record.joiner(peer.node.id) is not None
+                is_served = is_paused and record.joiner(presence.node.id) is not None
             if is_served:
-                routes.append(StateRoute(id=request.id, donor=own.node, receiver=peer.node, follows=request.follows))
+                routes.append(StateRoute(id=request.id, donor=record.main, receiver=presence.node, follows=request.follows))
         return tuple(routes)
 
-    def plan_download(self, record: JobRecord) -> StateRoute | None:
-        """Ask a member for the state, if one can send it. Raises `JobLostError` after repeated failures."""
-        own = self._peers.own
-        alive = self._peers.alive()
-        if self._download is not None and not (self._download.route.follows and record.is_finished):
+    def plan_download(self, record: JobRecord, own: Member) -> StateRoute | None:
+        """Return the transfer to ask the main node for, if any. Raises `JobLostError` after repeated failures."""
+        if self._download is not None:
             route = self._download.route
-            if route.donor.id in alive and route.id in alive[route.donor.id].closed_uploads:
-                self._download_errors.append(f"{route.donor.name} has stopped sending it")
-            elif record.member(route.donor.id) is not None and not self._peers.failed((route.donor,)):
+            if route.donor.id != record.main_id:
+                self._forget_following()
+            elif not (route.follows and record.is_finished):
                 return route
         if len(self._download_errors) >= _MAX_FAILED_DOWNLOADS:
             raise JobLostError(f"it could not download the job's state: {self._download_errors[-1]}")
-        follows = record.joiner(own.node.id) is None
-        donors = [member for member in record.members if member.id in alive and (follows or alive[member.id].is_paused)]
-        if not donors or (follows and self._has_followed):
+        follows = record.joiner(own.id) is None
+        if follows and self._has_followed:
             return None
         if follows:
             logger.warning("Downloading the job's state while the other nodes train")
             self._has_followed = True
-            position = sum(peer.download is not None for peer in alive.values())
-        else:
-            position = [node.id for node in record.joining].index(own.node.id)
-        donor = donors[(position + len(self._download_errors)) % len(donors)]
-        route = StateRoute(id=random_id(), donor=donor, receiver=own.node, follows=follows)
-        self._peers.announce(download=DownloadRequest(id=route.id, donor=donor.id, follows=follows))
-        return route
+        return StateRoute(id=random_id(), donor=record.main, receiver=own, follows=follows)
 
     def has_new_follower(self, routes: Sequence[StateRoute]) -> bool:
         return any(route.follows and route.id not in self._uploads for route in routes)
@@ -231,20 +226,22 @@ class StateTransfers:
         """Stop the transfers that cannot run while this node trains."""
         self._stop_uploads({key for key, upload in self._uploads.items() if not upload.route.follows})
         self._stop_download()
+        self._forget_following()
+
+    def _forget_following(self) -> None:
         self._has_followed = False
         self._smallest_lag = math.inf
         self._updates_without_gain = 0
-        self._peers.announce(is_paused=False, download=None)
 
     def stop(self) -> None:
-        """Stop all transfers, and no longer offer the state."""
+        """Stop all transfers."""
         self._stop_uploads(set(self._uploads))
         self.resume()
 
     def _stop_uploads(self, route_ids: set[str]) -> None:
         for route_id in route_ids:
             self._uploads.pop(route_id).stop()
-            self._peers.update(closed_uploads=(*self._peers.own.closed_uploads, route_id)[-_REMEMBERED_UPLOADS:])
+            self._closed_uploads.append(route_id)
 
     def _stop_download(self) -> None:
         if self._download is not None:

@@ -163,6 +163,10 @@ class Channel:
                 self._add_chunk(header, payload)
         return message.future
 
+    def note_work(self) -> None:
+        """Record that a transfer has made progress without moving data, such as by computing a checksum."""
+        self._transfers._last_work_time = self._transfers._clock()
+
     def abort(self, reason: str, *, is_local: bool = False) -> None:
         """Fail all members' transfers at the next tick. It takes no lock, so a signal handler may call it."""
         if self.error is None:
@@ -221,7 +225,7 @@ class Transfers:
         self._closed_channels = OrderedDict[bytes, str | None]()  # with the reason, if they were aborted
         self._channels_opened = 0
         self._early: dict[bytes, _EarlyChunks] = {}
-        self._last_chunk_time = -math.inf
+        self._last_work_time = -math.inf
         self._last_waiting_time = clock()
         self._is_closed = False
 
@@ -241,6 +245,13 @@ class Transfers:
                 self._channels[channel._wire_id] = channel
                 self._channels_opened += 1
         return channel
+
+    def is_working(self) -> bool:
+        """Return whether data that this worker has asked for has arrived in the last second, or `note_work` was called.
+
+        Every transfer has a receiver, so this shows the progress of all.
+        """
+        return self._clock() - self._last_work_time < _WAITING_SECONDS
 
     def is_lingering(self) -> bool:
         """Return whether a closed channel still has messages to deliver."""
@@ -277,7 +288,7 @@ class Transfers:
             elif header.kind == FrameKind.PROBE:
                 self._reply(header, FrameKind.ACCEPTED)
             elif header.kind == FrameKind.WAITING:
-                times = [self._last_chunk_time, *(sender.last_progress for sender in self._senders.values())]
+                times = [self._last_work_time, *(sender.last_progress for sender in self._senders.values())]
                 if self._clock() - max(times) < _WAITING_SECONDS:
                     self._reply(header, FrameKind.WORKING)
             elif header.kind == FrameKind.WORKING:
@@ -333,7 +344,7 @@ class Transfers:
         if channel is not None and header.number < channel._num_expected[header.sender, header.tag]:
             if header.kind == FrameKind.DATA:
                 channel._add_chunk(header, payload)
-                self._last_chunk_time = self._clock()
+                self._last_work_time = self._clock()
                 note_progress()
             return FrameKind.ACCEPTED
         if header.kind == FrameKind.OFFER:

@@ -33,9 +33,19 @@ _STOP_SECONDS = 5.0
 T = TypeVar("T")
 
 
-def job_subject(invite: Invite, *tokens: object) -> str:
-    """Return a subject in the job's namespace."""
-    return ".".join(["geartrain", invite.job, *map(str, tokens)])
+def subject(user: str, *tokens: object) -> str:
+    """Return a subject on which `user` publishes. Receivers subscribe with the user "*".
+
+    NATS does not tell a receiver who has published a message, but it can limit the subjects of each user. A user that
+    may not publish on `geartrain.USER.main.>` cannot speak as a main node.
+
+        geartrain.USER.main.ADDRESS             the heartbeats of a main node
+        geartrain.USER.node.ADDRESS             those of another node
+        geartrain.USER.chunks.RECEIVER.LANE     the frames of transfers
+
+    The first two must never change, or nodes of different releases could not tell each other their versions.
+    """
+    return ".".join(["geartrain", user, *map(str, tokens)])
 
 
 class EventLoopThread:
@@ -119,7 +129,7 @@ class PersistentConnection:
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.current: ServerConnection | None = None
-        self.error: str | None = f"no answer yet from the server at {', '.join(invite.servers)}"
+        self.error: str | None = f"no answer yet from the server at {invite.address}"
         self.rejection: InviteRejectedError | None = None
         self._invite = invite
         self._name = name
@@ -135,13 +145,12 @@ class PersistentConnection:
         """Stay connected until this task is cancelled."""
         while True:
             try:
-                await self._use(await connect(self._invite, name=self._name))
+                await self._use(await connect(self._invite, name=self._name, echo=False))
             except InviteRejectedError as error:
                 self.error = str(error)
                 if not self._has_connected:  # later, it may be the login page of a Wi-Fi network that answers
                     self.rejection = error
                     self._on_change()
-                    return
                 await asyncio.sleep(_RETRY_SECONDS)
             except NETWORK_ERRORS as error:
                 self.error = str(error)
@@ -159,11 +168,11 @@ class PersistentConnection:
             return 0.0
         return max(0.0, last_pong - self._first_pong)
 
-    async def publish(self, subject: str, payload: bytes) -> None:
-        """Send a message without waiting. It is dropped if there is no connection, or too much is queued."""
+    async def publish(self, name: str, payload: bytes) -> None:
+        """Send a message on the subject `name` without waiting. It is dropped if it cannot be queued."""
         if self.current is not None and self.current.pending_data_size < _MAX_PENDING_BYTES:
             with suppress(*NETWORK_ERRORS):
-                await self.current.publish(subject, payload)
+                await self.current.publish(name, payload)
 
     async def flush(self) -> None:
         """Wait until the server has what was published, or the connection has failed."""
@@ -174,13 +183,14 @@ class PersistentConnection:
 
     async def _use(self, connection: ServerConnection) -> None:
         self._has_connected = True
+        self.rejection = None
         self._silence_limit = self._patience
         self._last_pong = -math.inf
         pings = None
         try:
-            for subject, handler in self._subscriptions.items():
+            for name, handler in self._subscriptions.items():
                 await connection.subscribe(
-                    subject,
+                    name,
                     cb=partial(_deliver, handler),
                     pending_msgs_limit=_MAX_PENDING_MESSAGES,
                     pending_bytes_limit=_MAX_PENDING_BYTES,
@@ -192,7 +202,7 @@ class PersistentConnection:
             await self._wait_until_broken(connection)
         finally:
             self.current = None
-            self.error = f"lost the connection to the server at {', '.join(self._invite.servers)}"
+            self.error = f"lost the connection to the server at {self._invite.address}"
             if pings is not None:
                 pings.cancel()
             self._on_change()

@@ -11,8 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-SERVER_NAME = "geartrain"
-"""The name in the certificate. Nodes pin the certificate itself, so it stays valid if the server's address changes."""
+from geartrain.elastic.invite import SERVER_NAME
 
 # Neither a node's wrong clock nor an expiry may end a job.
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)

@@ -3,29 +3,25 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.core.elastic import ElasticLoop
-from geartrain.core.membership import Members
 from geartrain.core.model.checksum import tensor_checksum
 
 logger = logging.getLogger(__name__)
 
+_MAIN_RANK = 0
 
-def agree_on_final_tensors(
-    loop: ElasticLoop, weight: float, members: Members, source: int | None = None
-) -> dict[str, Tensor]:
+
+def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
     """Return the job's value of each of `loop.tensors()` that differs between the members.
 
-    Floating-point buffers, such as batch-norm statistics, belong to each replica, and are averaged by `weight`.
-    Parameters should be equal, so they never are: the majority decides, then seniority, with a warning.
-
-    Args:
-        source: The group rank that has loaded the final model, if one has. All values are then its own.
+    That is the main node's value. But floating-point buffers, such as batch-norm statistics, belong to each replica,
+    and are averaged by `weight`, unless the main node's loop `has_final_model`.
 
     Raises:
         RuntimeError: If a member is lost.
@@ -33,28 +29,28 @@ def agree_on_final_tensors(
     parameters = dict(loop.model.named_parameters(remove_duplicate=False))
     frozen = {name for name, parameter in parameters.items() if not parameter.requires_grad}
     tensors = {name: tensor for name, tensor in loop.tensors().items() if name not in frozen}
-    group = members.group
+    has_final_model = torch.tensor([loop.has_final_model], dtype=torch.uint8, device="cpu")
+    flag_work = group.broadcast(has_final_model, _MAIN_RANK)
     checksums = _gather_checksums(tensors, group)
+    flag_work.wait()
     names = [name for name in tensors if len(set(checksums[name])) > 1]
     drifted = [name for name in names if name in parameters]
-    if drifted and source is None:
+    if drifted and not has_final_model:
         logger.warning(
-            "%d parameter(s) differ between the nodes, such as %s; the final model has those of the majority",
+            "%d parameter(s) differ between the nodes, such as %s; the final model has those of the main node",
             len(drifted),
             drifted[0],
         )
 
-    buffers = {name: tensors[name] for name in names if name not in parameters and tensors[name].is_floating_point()}
-    if source is not None:
-        buffers = {}
-    else:
-        source = _rank_of_majority([checksums[name] for name in drifted], members.nodes)
+    buffers = {}
+    if not has_final_model:
+        buffers = {name: tensors[name] for name in names if name not in parameters and tensors[name].is_floating_point()}
     values = weighted_means(buffers, weight, group)
     works = []
     for name in names:
         if name not in buffers:
             values[name] = tensors[name].detach().to("cpu", copy=True)
-            works.append(group.broadcast(values[name], source))
+            works.append(group.broadcast(values[name], _MAIN_RANK))
     for work in works:
         work.wait()
     return values
@@ -81,13 +77,3 @@ def _gather_checksums(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -
     gathered = [torch.empty_like(checksums) for _ in range(group.size())]
     group.allgather([gathered], [checksums]).wait()
     return dict(zip(tensors, torch.stack(gathered, dim=1).tolist(), strict=True))
-
-
-def _rank_of_majority(checksums: Sequence[Sequence[int]], nodes: Sequence[int]) -> int:
-    """Return the first rank whose checksums the most nodes have."""
-    replicas = [[by_rank[rank] for by_rank in checksums] for rank in range(len(nodes))]
-
-    def count_nodes(rank: int) -> int:
-        return len({node for node, replica in zip(nodes, replicas, strict=True) if replica == replicas[rank]})
-
-    return max(range(len(nodes)), key=count_nodes)

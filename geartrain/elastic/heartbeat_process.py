@@ -1,4 +1,4 @@
-"""A small process that repeats a worker's last heartbeat while native code holds the worker's GIL.
+"""A small process that sends empty heartbeats for a worker while native code holds the worker's GIL.
 
 Parsing a large file can block all of Python's threads for longer than peers wait for a heartbeat. The process stays
 silent if the worker is stopped or dead, has chosen to skip its heartbeat, or has been blocked for the job's timeout.
@@ -16,7 +16,6 @@ import time
 from contextlib import suppress
 
 HEARTBEAT_SECONDS = 0.5
-MAX_HEARTBEAT_BYTES = 2**16
 
 _BLOCKED_SECONDS = 1.25
 _SEND = b"+"
@@ -35,8 +34,6 @@ class HeartbeatProcess:
     def __init__(self, invite: str, subject: str, timeout: float) -> None:
         self._socket, other_end = socket.socketpair(type=socket.SOCK_DGRAM)
         self._socket.setblocking(False)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * MAX_HEARTBEAT_BYTES)
-        other_end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * MAX_HEARTBEAT_BYTES)
         with other_end:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", __file__, str(os.getpid()), str(other_end.fileno()), subject, str(timeout)],
@@ -49,10 +46,10 @@ class HeartbeatProcess:
         assert self._process.stdin is not None
         self._process.stdin.write(f"{invite}\n".encode())
 
-    def update(self, payload: bytes | None) -> None:
-        """Report the heartbeat that the worker has just sent, or None if it has skipped one."""
+    def update(self, *, is_skipped: bool) -> None:
+        """Report that the worker has just sent a heartbeat, or has skipped one."""
         with suppress(OSError):
-            self._socket.send(_SKIP if payload is None else _SEND + payload)
+            self._socket.send(_SKIP if is_skipped else _SEND)
 
     def close(self) -> None:
         """End the process."""
@@ -69,14 +66,14 @@ def _watch(worker: int, updates: socket.socket, subject: str, timeout: float) ->
         if sys.stdin.fileno() in readable:
             return
         if readable:
-            update = updates.recv(len(_SEND) + MAX_HEARTBEAT_BYTES)
+            update = updates.recv(len(_SEND))
             update_time = time.monotonic()
         elif update != _SKIP:
-            _repeat(worker, updates, invite, subject, update.removeprefix(_SEND), update_time + timeout)
+            _repeat(worker, updates, invite, subject, update_time + timeout)
 
 
-def _repeat(worker: int, updates: socket.socket, invite: str, subject: str, payload: bytes, deadline: float) -> None:
-    """Publish `payload` for as long as the worker is blocked."""
+def _repeat(worker: int, updates: socket.socket, invite: str, subject: str, deadline: float) -> None:
+    """Publish empty heartbeats for as long as the worker is blocked."""
     import psutil
 
     def is_blocked() -> bool:
@@ -98,7 +95,7 @@ def _repeat(worker: int, updates: socket.socket, invite: str, subject: str, payl
         connection = await connect(Invite.parse(invite), name="heartbeats of a blocked worker")
         try:
             while is_blocked():
-                await connection.publish(subject, payload)
+                await connection.publish(subject, b"")
                 await asyncio.sleep(HEARTBEAT_SECONDS)
         finally:
             await connection.abort()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 import logging
@@ -25,14 +24,16 @@ from geartrain.common.redaction import redact_invites
 
 INVITE_PREFIX = "geartrain1:"
 
+SERVER_NAME = "geartrain"
+"""The name in the certificate. Nodes pin the certificate itself, so it stays valid if the server's address changes."""
+
 _MAX_INVITE_BYTES = 2**16
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
-_JOB_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_USER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _HINT = "  use the file `invite` that `geartrain serve` wrote, or the whole line in it"
 
 # A short limit for the first packets keeps TCP's exponential backoff from delaying a reconnect after an outage.
 _CONNECT_SECONDS = 5
-_NEXT_SERVER_SECONDS = 0.5
 
 # The way in which nats-py starts TLS makes asyncio log this harmless warning whenever a server closes a connection.
 logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_received()" not in str(record.msg))
@@ -44,44 +45,34 @@ class InviteRejectedError(ConfigurationError):
 
 @dataclass(frozen=True)
 class Invite:
-    """Everything that a node needs to reach a job. Its `repr` omits the credentials.
+    """Everything that a node needs to reach a server. Its `repr` omits the credentials.
 
     Attributes:
-        servers: `HOST:PORT` of the server, or of each server of a NATS cluster.
-        job: The namespace of the job's subjects and of its bucket. Jobs that share a cluster need different ones.
-        ca: The only certificate authority to trust, in PEM format.
-        token: The credential, if the server authenticates by token.
-        user: The user name, if the server authenticates by user and password.
-        password: That user's password.
-        server_name: The name in the servers' certificates, if it differs from their addresses.
-        min_nodes: Training waits while the job has fewer nodes.
+        address: `HOST:PORT` of the server.
+        ca: The server's certificate in PEM format, which is the only one to trust.
+        user, token: The NATS user and its password. Every subject on which a node publishes contains its user.
+        min_nodes: A main node waits while its job has fewer nodes.
 
     Raises:
-        ConfigurationError: If an address or the namespace is invalid, or `ca` is empty.
+        ConfigurationError: If the address or the user is invalid, or `ca` is empty.
     """
 
-    servers: tuple[str, ...]
-    job: str
+    address: str
     ca: str = field(repr=False)
-    token: str | None = field(default=None, repr=False)
-    user: str | None = field(default=None, repr=False)
-    password: str | None = field(default=None, repr=False)
-    server_name: str | None = field(default=None, repr=False)
+    user: str
+    token: str = field(repr=False)
     min_nodes: int = 1
 
     def __post_init__(self) -> None:
-        if not self.servers or isinstance(self.servers, str):
-            raise ConfigurationError("an invite needs a tuple with the address of at least one server")
         if self.min_nodes < 1:
             raise ConfigurationError(f"an invite's min_nodes must be at least 1, but is {self.min_nodes}")
-        for address in self.servers:
-            _, port = split_address(address)
-            if port == 0:
-                raise ConfigurationError(f"invalid server address {address!r}; expected a port from 1 to 65535")
-        if not _JOB_NAME.fullmatch(self.job):
-            raise ConfigurationError(f"invalid job name {self.job!r}; expected 1 to 64 letters, digits, - or _")
+        _, port = split_address(self.address)
+        if port == 0:
+            raise ConfigurationError(f"invalid server address {self.address!r}; expected a port from 1 to 65535")
+        if not _USER_NAME.fullmatch(self.user):
+            raise ConfigurationError(f"invalid user {self.user!r}; expected 1 to 64 letters, digits, - or _")
         if not self.ca:
-            raise ConfigurationError("an invite needs the certificate of the authority that signed the server's")
+            raise ConfigurationError("an invite needs the server's certificate")
 
     def encode(self) -> str:
         """Return the invite as one line, which contains the credentials."""
@@ -127,11 +118,6 @@ def split_address(address: str) -> tuple[str, int]:
 class ServerConnection(Client):
     """A NATS connection that can be closed while the network is down."""
 
-    @property
-    def is_clustered(self) -> bool:
-        """Whether the server is part of a cluster."""
-        return bool(self._server_info.get("cluster"))
-
     async def abort(self) -> None:
         """Close at once and discard unsent data. `close` would wait for the server to read it."""
         transport: Any = self._transport
@@ -143,15 +129,16 @@ class ServerConnection(Client):
         await self.close()
 
 
-async def connect(invite: Invite, *, name: str) -> ServerConnection:
-    """Connect to the first of the invite's servers that answers. The connection does not reconnect by itself.
+async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConnection:
+    """Connect to the invite's server. The connection does not reconnect by itself.
 
     Args:
         name: Identifies the connection in the server's log.
+        echo: Whether its subscriptions also receive its own messages.
 
     Raises:
-        InviteRejectedError: If no server accepted the connection, and one had other credentials or certificates.
-        ConnectionError: If no server could be reached.
+        InviteRejectedError: If the server has other credentials or another certificate.
+        ConnectionError: If it cannot be reached.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # unlike the default context, it trusts no public authority
     try:
@@ -159,33 +146,7 @@ async def connect(invite: Invite, *, name: str) -> ServerConnection:
     except (ssl.SSLError, TypeError):
         raise InviteRejectedError(f"the certificate in the invite is invalid\n{_HINT}") from None
 
-    untried = list(invite.servers)
-    attempts: set[asyncio.Task[ServerConnection]] = set()
-    errors: list[Exception] = []
-    try:
-        while untried or attempts:
-            if untried:  # attempts overlap, so that an unreachable server does not hold up the others
-                attempts.add(asyncio.create_task(_connect_to(untried.pop(0), invite, context, name)))
-            done, _ = await asyncio.wait(attempts, timeout=_NEXT_SERVER_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-            for attempt in done:
-                attempts.remove(attempt)
-                try:
-                    return attempt.result()
-                except (InviteRejectedError, ConnectionError) as error:
-                    errors.append(error)
-    finally:
-        for attempt in attempts:
-            attempt.cancel()
-        for outcome in await asyncio.gather(*attempts, return_exceptions=True):
-            if isinstance(outcome, ServerConnection):
-                await outcome.abort()
-    for failure in errors:
-        if isinstance(failure, InviteRejectedError):
-            raise failure
-    raise ConnectionError("; ".join(map(str, errors)))
-
-
-async def _connect_to(address: str, invite: Invite, context: ssl.SSLContext, name: str) -> ServerConnection:
+    address = invite.address
     connection = ServerConnection()
     connecting = True
 
@@ -198,10 +159,10 @@ async def _connect_to(address: str, invite: Invite, context: ssl.SSLContext, nam
             f"tls://{address}",
             name=name,
             tls=context,
-            tls_hostname=invite.server_name,
-            token=invite.token,
+            tls_hostname=SERVER_NAME,
             user=invite.user,
-            password=invite.password,
+            password=invite.token,
+            no_echo=not echo,
             allow_reconnect=False,
             connect_timeout=_CONNECT_SECONDS,
             pending_size=0,  # publishing never waits; callers bound the bytes in flight

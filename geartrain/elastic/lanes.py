@@ -17,7 +17,7 @@ from nats.aio.msg import Msg
 
 from geartrain.elastic.channel import TICK_SECONDS, Transfers, wire_id
 from geartrain.elastic.chunks import FRAME_OVERHEAD_BYTES, MAX_BYTES_IN_FLIGHT, MAX_CHUNK_BYTES, NUM_LANES
-from geartrain.elastic.connection import EventLoopThread, PersistentConnection, job_subject
+from geartrain.elastic.connection import EventLoopThread, PersistentConnection, subject
 from geartrain.elastic.invite import Invite
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ class Lanes:
         self._is_sending = False
         self._siblings: dict[bytes, asyncio.StreamWriter | None] = {}
         for lane in range(NUM_LANES):
-            subscriptions = {self._subject(self.transfers.id, lane): self._handle}
+            subscriptions = {_lane_subject("*", self.transfers.id, lane): self._handle}
             connection = PersistentConnection(invite, f"{address} lane {lane}", subscriptions, _PATIENCE_SECONDS)
             self.connections.append(connection)
             self.thread.spawn(connection.run())
@@ -56,9 +56,6 @@ class Lanes:
             if peer not in self._siblings:
                 self._siblings[peer] = None
                 self.thread.spawn(self._connect_to_sibling(peer))
-
-    def _subject(self, worker: bytes, lane: int) -> str:
-        return job_subject(self._invite, "chunks", worker.hex(), lane)
 
     def _handle(self, message: Msg) -> None:
         self.transfers.handle(message.data)
@@ -78,7 +75,7 @@ class Lanes:
                 peer, lane, frame = self._outbox.popleft()
                 writer = self._siblings.get(peer)
                 if writer is None or writer.is_closing():
-                    await self.connections[lane].publish(self._subject(peer, lane), frame)
+                    await self.connections[lane].publish(_lane_subject(self._invite.user, peer, lane), frame)
                 elif writer.transport.get_write_buffer_size() < 2 * MAX_BYTES_IN_FLIGHT:
                     writer.write(_LENGTH.pack(len(frame)) + frame)
 
@@ -98,7 +95,7 @@ class Lanes:
         if status.st_uid != os.getuid() or not stat.S_ISDIR(status.st_mode) or status.st_mode & 0o077:
             raise PermissionError(f"other users have access to {folder}")
         # The whole path may have only about 100 characters.
-        return folder / wire_id(f"{self._invite.ca} {self._invite.job} {worker.hex()}").hex()[:16]
+        return folder / wire_id(f"{self._invite.ca} {worker.hex()}").hex()[:16]
 
     async def _accept_siblings(self) -> None:
         try:
@@ -133,3 +130,7 @@ class Lanes:
                 finally:
                     writer.transport.abort()
             await asyncio.sleep(TICK_SECONDS)
+
+
+def _lane_subject(user: str, receiver: bytes, lane: int) -> str:
+    return subject(user, "chunks", receiver.hex(), lane)

@@ -36,7 +36,7 @@ class ServerLinkMeasurement:
 
 
 def probe_server_link(invite: Invite) -> ServerLinkMeasurement:
-    """Read the job's record, and send up to 32 MiB to the server and back, in the same way as a node sends tensors.
+    """Send up to 32 MiB to the server and back, in the same way as a node sends tensors.
 
     Raises:
         ConfigurationError: If the server rejects the invite.
@@ -47,8 +47,8 @@ def probe_server_link(invite: Invite) -> ServerLinkMeasurement:
 
     addresses = [random_id(), random_id()]
     with (
-        closing(Client(invite, addresses[0])) as first,
-        closing(Client(invite, addresses[1])) as second,
+        closing(Client(invite, addresses[0], "worker")) as first,
+        closing(Client(invite, addresses[1], "worker")) as second,
         closing(first.channel("link probe", addresses)) as sender,
         closing(second.channel("link probe", addresses)) as receiver,
     ):
@@ -74,7 +74,7 @@ def _time_message(sender: Channel, receiver: Channel, size: int) -> float:
     except TimeoutError:
         raise RunError(
             f"the server answered, but did not relay {size} bytes within {_TIMEOUT_SECONDS:g} s\n"
-            "  check the MTU of your VPN, and the permissions and max_payload of your own NATS cluster"
+            "  check the MTU of your VPN, and any proxy in front of the server"
         ) from None
     seconds = time.perf_counter() - begin
     if bytes(received) != data:

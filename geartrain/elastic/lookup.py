@@ -1,28 +1,37 @@
-"""Reads what a job trains, before a node starts its workers."""
+"""Reads what the main node trains, before another node starts its workers."""
 
 from __future__ import annotations
 
-import time
+import socket
 from contextlib import closing
 
-from geartrain.common.job_record import JobSpec
+from geartrain.common.errors import RunError
+from geartrain.common.job_record import JobSpec, Member
+from geartrain.common.progress import note_progress
 from geartrain.elastic.client import Client
 from geartrain.elastic.invite import Invite
-from geartrain.elastic.presence import worker_address
-from geartrain.elastic.protocol import parse_record, random_id
+from geartrain.elastic.job_log import JobLog
+from geartrain.elastic.participant import Participant
+from geartrain.elastic.presence import Activity
+from geartrain.elastic.protocol import JobLostError, random_id
 
-_TIMEOUT_SECONDS = 10.0
 _POLL_SECONDS = 0.1
 
 
-def look_up_job(invite: Invite) -> JobSpec | None:
-    """Return the job on the server. None if there is none yet, or if the server does not answer soon."""
-    deadline = time.monotonic() + _TIMEOUT_SECONDS
-    with closing(Client(invite, worker_address(random_id()))) as client:
-        while time.monotonic() < deadline:
-            entry = client.read()
-            if entry is not None:
-                record = parse_record(entry.value)
-                return None if record is None else record.spec
-            client.wait(_POLL_SECONDS)
-    return None
+def look_up_job(invite: Invite, timeout: float) -> JobSpec:
+    """Do what `ElasticNode.wait_for_job` does, for `timeout` seconds at most."""
+    node = Member(id=random_id(), name=socket.gethostname())
+    with closing(Client(invite, node.id, "node")) as client:
+        participant = Participant(client, node, timeout=timeout)
+        log = JobLog(participant)
+        try:
+            while (spec := participant.poll_job()) is None:
+                note_progress()
+                participant.tick(Activity.WAITING)
+                log.update()
+                client.wait(_POLL_SECONDS)
+        except JobLostError as error:
+            raise RunError("this node could not join the job: {}", str(error)) from None
+        finally:
+            participant.leave()
+    return spec

@@ -6,7 +6,6 @@ import hashlib
 import json
 import logging
 import math
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -17,7 +16,7 @@ from torch import Tensor
 
 from geartrain.common.devices import synchronize
 from geartrain.common.errors import RunError
-from geartrain.common.job_record import JobRecord, Report
+from geartrain.common.job_record import JobPhase, JobRecord, Report, StandbyReason
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment, ElasticLoop, ElasticNode, RepeatStep, optimizer_options
 from geartrain.core.gradients.finite import UpdateNorms
@@ -26,14 +25,12 @@ from geartrain.core.membership import Members, Membership, SharedState
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.elastic.channel import Transfers
 from geartrain.elastic.client import Client
+from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.final_state import agree_on_final_tensors, weighted_means
 from geartrain.elastic.group import ElasticGroup
 from geartrain.elastic.invite import Invite
 from geartrain.elastic.monitor import WatchedExchange
-from geartrain.elastic.protocol import (
-    FINISH,
-    Participant,
-)
+from geartrain.elastic.participant import Participant
 from geartrain.elastic.replay import UpdateLog, copy_state, is_worth_replaying, replay_updates
 from geartrain.elastic.replica_summary import summarize_replica
 from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeSession
@@ -48,24 +45,12 @@ _Result = TypeVar("_Result")
 _MAX_OWN_FAILURES = 3  # consecutive exchanges that raise on this node although nothing has aborted them
 _STANDBY_WEIGHT = 1e-9  # not 0, since all other nodes may be gone
 
-_SECONDS_BEFORE_STANDBY = 5.0
-"""A node stays a member for this long without a share, since a few slow steps may be chance."""
-
-_FIRST_STANDBY_STEPS = 50
-"""A node that was too slow for a share tries again after this many steps. The wait doubles each time."""
-
-_STANDBY_PER_PAUSE = 50
-"""It also waits this many times as long as the job has paused for its last download."""
-
 
 def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float, *, is_main: bool) -> ElasticNode:
     """Return the node for `join_job`. Raises `ConfigurationError` if the invite cannot be read."""
     loaded = Invite.load(invite)
     connect = partial(Client, loaded, timeout=timeout)
-    server_id = _digest([loaded.ca, loaded.job])
-    node = JobNode(ctx, recorder, connect, timeout=timeout, min_nodes=loaded.min_nodes, server_id=server_id)
-    node.is_main = is_main
-    return node
+    return JobNode(ctx, recorder, connect, is_main=is_main, timeout=timeout, min_nodes=loaded.min_nodes)
 
 
 @dataclass(eq=False)
@@ -114,13 +99,8 @@ class JobNode(NodeSession):
         self._open: _NodeMembership | None = None
         self.update_log: UpdateLog | None = None  # while other nodes follow this one
         self._sent_position: tuple[str, bool] | None = None  # see `_serve_state`
-        self._can_join_open_round = False
         self._awaits_share = False  # since it has downloaded the state
-        self._wants_standby = False
         self._requested_standby_steps = 0
-        self._next_standby_steps = _FIRST_STANDBY_STEPS
-        self._idle_since = math.inf  # the `JobRecord.time` from which it has had no share
-        self._pause_seconds = 0.0  # for this node's downloads since its last standby
         self._own_failures = 0
         self._final_tensors: dict[str, Tensor] = {}
 
@@ -144,60 +124,49 @@ class JobNode(NodeSession):
         self._loop = loop
         check_state(self._state())  # now, and not in the middle of the job when a node asks for it
         self._connect()
-        shards = tuple(self._workers.share(self._shard))
+        self._shards = tuple(self._workers.share(self._shard))
         self._is_replayable = any(self._workers.share(is_worth_replaying(self._shared_states)))
         shapes, origin = self._fingerprint_model()
-        saved_record = None
-        if self._saved:
-            saved_record = JobRecord.model_validate_json(self._saved["record"])
-            self._is_exact = self._saved["is_exact"]
-            self._is_evicted = self._saved["is_evicted"]
-            self._logged_event = max((event.number for event in saved_record.events), default=0)
-        node = loop.introduce(self._peers.own.node.replace(shards=shards, wants_standby=self._wants_standby))
-        self._peers.update(node=node, step=loop.step, is_exact=self._is_exact, is_evicted=self._is_evicted)
-        if self._workers.rank == 0:
-            self._participant = Participant(
+        node = loop.introduce(self._own_member().replace(shards=self._shards))
+        spec = loop.spec.replace(recipe={**loop.spec.recipe, "checksum of the model's shapes": shapes[:8]})
+        if self._workers.rank > 0:
+            return
+        if self.is_main:
+            coordinator = Coordinator(
                 self._transport,
-                self._peers,
-                loop.spec.replace(recipe={**loop.spec.recipe, "checksum of the model's shapes": shapes[:8]}),
+                node,
+                spec,
+                step=loop.step,
                 origin=origin,
-                is_resumed=self._saved is not None,
-                saved=saved_record,
-                saved_by=self._saved["node_id"] if self._saved else None,
-                server_id=self._server_id,
+                saved=self._saved,
                 timeout=self._timeout,
                 min_nodes=self._min_nodes,
-                previous_job=self._previous_job,
             )
+            self._use_protocol(coordinator)
+        else:
+            self._participant.begin(node, spec, origin)
 
-    def _fingerprint_model(self) -> tuple[str, str]:
-        """Return a checksum of the shapes of all shards, and one of the state with which the node starts."""
+    def _fingerprint_model(self) -> tuple[str, str | None]:
+        """Return a checksum of the shapes of all shards, and one of the initial state, unless the loop is past that."""
         loop = self._loop
         tensors = loop.tensors()
         trained = {name: parameter for name, parameter in loop.model.named_parameters() if parameter.requires_grad}
         shapes = [f"{name} {parameter.shape} {parameter.dtype}" for name, parameter in trained.items()]
         shapes += [f"{name} {tensors[name].shape}" for name in loop.model.state_dict() if name in tensors]
-        values = [tensor_checksum(tensor) for tensor in tensors.values()]
+        values = [tensor_checksum(tensor) for tensor in tensors.values()] if loop.step == 0 else []
         options = [repr(optimizer_options(optimizer)) for optimizer in loop.optimizers]
         workers = self._workers.share([_digest([self._shard, shapes]), _digest([self._shard, values, options])])
         # Sets, because nodes may have different numbers of workers.
         all_shapes = sorted({worker_shapes for worker_shapes, _ in workers})
         all_values = sorted({worker_values for _, worker_values in workers})
-        return _digest(all_shapes), _digest([all_values, loop.step, loop.order_checksum, loop.spec.strategy])
+        origin = _digest([all_values, loop.order_checksum, loop.spec.strategy]) if loop.step == 0 else None
+        return _digest(all_shapes), origin
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def begin_step(self) -> Assignment | None:
         if self._is_in_step:
             return self._assignment
-        assignment = self._next_assignment()
-        if assignment is not None and self._should_stand_by(assignment):
-            self._stand_by()
-            assignment = self._next_assignment()
-        self._is_in_step = assignment is not None
-        return assignment
-
-    def _next_assignment(self) -> Assignment | None:
         if self._has_all_steps() or not self._synchronize() or self._has_all_steps():
             return None
         assert self.record is not None, "this node is a member"
@@ -208,118 +177,139 @@ class JobNode(NodeSession):
             self._assignment = replace(self._assignment, step=step)
         if self._assignment.fraction > 0:
             self._awaits_share = False
+        self._is_in_step = True
         return self._assignment
 
-    def request_standby(self, steps: int) -> None:
-        self._wants_standby = True
-        self._requested_standby_steps = steps
-
-    def _should_stand_by(self, assignment: Assignment) -> bool:
-        record = self.record
-        assert record is not None, "this node is a member"
-        member = record.member(self.id)
-        if member is None or assignment.fraction > 0 or member.local_samples is not None:
-            self._idle_since = math.inf
-            return False
-        if member.wants_standby:
-            return True
-        if self.id not in record.reports:  # it has just joined, and may get a share after this round
-            return False
-        self._idle_since = min(self._idle_since, record.time)
-        if record.time - self._idle_since < _SECONDS_BEFORE_STANDBY:
-            return False
-        return sum(other.stop > other.start for other in record.members) >= self._min_nodes
-
-    def _stand_by(self) -> None:
-        """Wait outside the job, so that no exchange depends on this node."""
-        assert self.record is not None, "this node is a member"
-        others = [member.id for member in self.record.members if member.stop > member.start]
-        steps = self._requested_standby_steps
-        until_time = 0.0
-        if not self._wants_standby:
-            steps = self._next_standby_steps
-            until_time = time.monotonic() + _STANDBY_PER_PAUSE * self._pause_seconds
-        until_step = self._loop.step + steps
-        self._complete_open_round()
-        if self.has_left:
-            return
-        if self._workers.rank == 0:
-            _log_standby(None if self._wants_standby else self.record.spec.microbatch)
-
-        def poll() -> NodeDecision:
-            is_over = self._protocol.poll_standby(until_step, until_time, others)
-            if self._protocol.latest is not None:
-                self._loop.on_standby(self._protocol.latest)
-            return NodeDecision(action="found" if is_over else "wait")
-
-        self._peers.announce(is_standby=True)
-        self._catch_up.stop()  # a node that follows this one needs another donor
-        self._decide(poll, is_in_round=False)
-        # One skipped step hardly changes the speed, but lets the next measurement replace the earlier ones.
-        speed = self._loop.speed_after_standby(1 if self._wants_standby else self._next_standby_steps)
-        self._peers.announce(is_standby=False, node=self._peers.own.node.replace(speed=speed, wants_standby=False))
-        self._wants_standby = False
-        self._next_standby_steps *= 2
-        self._pause_seconds = 0.0
+    def planned_share(self, step: int) -> range:
+        return range(0) if self.record is None else self.record.share(self.id, step)
 
     def _has_all_steps(self) -> bool:
-        return self._loop.spec.steps is not None and self._loop.step >= self._loop.spec.steps
+        if self.record is None:
+            last_step = self._loop.spec.steps if self.is_main else None
+        else:
+            last_step = self.record.spec.steps if self.record.end_step is None else self.record.end_step
+        return last_step is not None and self._loop.step >= last_step
 
     def end_step(self) -> None:
         self._is_in_step = False
         if self.final_step is not None:
             return
         self._loop.step += 1
-        self._peers.update(step=self._loop.step)
-        if not self.has_left and any(self._workers.share(self._leave_time < math.inf)):
+        self._note_step()
+        if self.has_left:
+            return
+        requests = self._workers.share([self._leave_time < math.inf, self._leave_failure])
+        if any(is_leaving for is_leaving, _ in requests):
             self._complete_open_round()
-            self._leave_job(None)  # before the loop saves, which the others need not wait for
+            # Before the loop saves, which the others need not wait for.
+            self._leave_job(next((failure for _, failure in requests if failure is not None), None))
+
+    def _note_step(self) -> None:
+        if self._protocol is not None:
+            self._protocol.step = self._loop.step
+
+    def _decide(self, poll: Callable[[], NodeDecision], *, is_in_round: bool = True) -> NodeDecision:
+        decision = super()._decide(poll, is_in_round=is_in_round)
+        if self.record is not None:
+            self.record = self.record.at_step(self._loop.step)
+        return decision
 
     def _synchronize(self) -> bool:
         """Wait until this node and all joining ones are members. Return False if it is out of the job."""
-        self._peers.update(step=self._loop.step)
+        self._note_step()
+        is_joining = not self._has_joined
         try:
             while not self.has_left and self.final_step is None:
-                decision = self._decide(self._poll_step, is_in_round=self._open is not None)
+                poll = self._poll_main_step if self.is_main else self._poll_other_step
+                decision = self._decide(poll, is_in_round=self._open is not None)
                 if decision.action == "train":
                     self._has_joined = True
                     self._serve_state(decision)
+                    if is_joining:
+                        self._load_local_position()
                     return True
                 if self._open is not None:  # the state is neither sent nor replaced in the middle of a round
                     self._complete_open_round()
                 elif decision.action == "end":
                     self._end_job()
+                elif decision.action == "quit":
+                    self._leave_job(None)
+                elif decision.standby_reason is not None:
+                    self._stand_by(decision.standby_reason)
                 elif decision.action in ("pause", "download"):
+                    is_joining = is_joining or decision.action == "download"
                     self._transfer_state(decision)
             return False
         finally:
-            self._can_join_open_round = False
-            self._peers.update(is_ready=True)
             self._catch_up.resume()
+            if isinstance(self._protocol, Participant):
+                self._protocol.request_download(None)
 
-    def _poll_step(self) -> NodeDecision:
-        self._peers.update(is_ready=not self._is_replayable or self._catch_up.needs_pause)
-        if self._can_join_open_round:
-            self._protocol.join_open_round()
-        action = self._protocol.poll_step(is_finishing=self._is_finishing)
-        record = self._protocol.latest
-        if record is None:
+    def _poll_main_step(self) -> NodeDecision:
+        coordinator = self._protocol
+        assert isinstance(coordinator, Coordinator), "this is the first worker of the main node"
+        action = coordinator.poll_step(is_finishing=self._is_finishing)
+        if action not in ("train", "pause") or (action == "pause" and self._open is not None):
             return NodeDecision(action=action)
-        if action == "train":
-            # Only the receiver decides whether to follow. Its state may have had another size when it began.
-            routes = self._catch_up.plan_uploads(record, is_paused=False)
-            return NodeDecision(action=action, uploads=routes)
-        is_outsider = bool(record.members) and not record.member(self.id) and not record.joiner(self.id)
-        can_follow = self._is_replayable and not record.is_finished and not self._transport.error
+        routes = self._catch_up.plan_uploads(coordinator.latest, coordinator.waiting_nodes(), is_paused=action == "pause")
+        return NodeDecision(action=action, uploads=routes)
+
+    def _poll_other_step(self) -> NodeDecision:
+        participant = self._participant
+        if participant.latest is None or participant.latest.member(self.id) is None:
+            participant.node = self._loop.introduce(participant.node)
+        participant.can_catch_up = self._is_replayable and not self._catch_up.needs_pause
+        action = participant.poll_step(is_finishing=self._is_finishing)
+        record = participant.latest
+        if record is None:
+            return NodeDecision(action="wait")
+        if action == "stand by":
+            return NodeDecision(action=action, standby_reason=record.standby.get(self.id, "requested"))
+        is_outsider = not record.member(self.id) and not record.joiner(self.id)
+        can_follow = self._is_replayable and record.phase is JobPhase.TRAINING and record.end_step is None
         if action == "wait" and is_outsider and can_follow:
             action = "download"
-        if self._open is not None:
+        if action != "download" or self._open is not None:
             return NodeDecision(action=action)
-        if action == "pause":
-            return NodeDecision(action=action, uploads=self._catch_up.plan_uploads(record, is_paused=True))
-        if action == "download":
-            return NodeDecision(action=action, download=self._catch_up.plan_download(record))
-        return NodeDecision(action=action)
+        route = self._catch_up.plan_download(record, participant.node)
+        participant.request_download(route and route.request)
+        return NodeDecision(action=action, download=route)
+
+    def _load_local_position(self) -> None:
+        assert self.record is not None, "this node is a member"
+        member = self.record.member(self.id)
+        if not self.is_main and member is not None and member.data_id in self.record.local_positions:
+            self._loop.load_local_position(self.record.local_positions[member.data_id])
+
+    def reload_state(self) -> None:
+        assert not self.is_main, "the main node's state is the job's"
+        if self._workers.rank == 0:
+            self._participant.forget_state()
+
+    def request_standby(self, steps: int) -> None:
+        self._requested_standby_steps = steps
+
+    def _stand_by(self, reason: StandbyReason) -> None:
+        """Wait outside the job, so that no exchange depends on this node."""
+        self._requested_standby_steps = 0
+        self._catch_up.stop()
+        if self._workers.rank == 0:
+            self._participant.request_download(None)
+            _log_standby(reason, self._loop.spec.microbatch)
+
+        def poll() -> NodeDecision:
+            is_over = self._participant.poll_standby()
+            record = self._participant.latest
+            assert record is not None, "a main node has put this one on standby"
+            self._loop.on_standby(record)
+            return NodeDecision(action="found" if is_over else "wait", job_step=record.step)
+
+        decision = self._decide(poll, is_in_round=False)
+        # One skipped step hardly changes the speed, but lets the next measurement replace the earlier ones.
+        skipped_steps = max(1, decision.job_step - self._loop.step) if reason == "slow" else 1
+        speed = self._loop.speed_after_standby(skipped_steps)
+        if self._workers.rank == 0:
+            self._participant.node = self._participant.node.replace(speed=speed)
 
     @property
     def _shared_states(self) -> list[SharedState]:
@@ -336,13 +326,13 @@ class JobNode(NodeSession):
             assert self.record is not None, "this node is a member"
             # A follower can continue from here unless it would miss the start of a round, or the step of a pause.
             can_continue = self._open is None and (decision.action == "pause" or not self.record.joining)
-            position = (self.record.state.id, can_continue)
-            has_news = self._sent_position not in (position, (self.record.state.id, True))
+            position = (self.record.state_id, can_continue)
+            has_news = self._sent_position not in (position, (self.record.state_id, True))
             has_new_follower = self._catch_up.has_new_follower(routes)
             if has_news or has_new_follower:
                 state = {**self._state(), "can_continue": can_continue}
                 frozen = self._frozen_tensors(state)
-                is_sender = self._peers.own.node.shards.index(self._shard) == self._workers.rank
+                is_sender = self._shards.index(self._shard) == self._workers.rank
                 if log is not None and is_sender:
                     self._catch_up.send_updates(log.shorten(state, frozen))
                 if has_new_follower:
@@ -359,17 +349,15 @@ class JobNode(NodeSession):
         return {name: tensor for name, tensor in state["loop"]["untrained"].items() if name in parameters}
 
     def _transfer_state(self, decision: NodeDecision) -> None:
-        begin = time.monotonic()
         with self._recorder.record_blocked_time("state of a node"):
             synchronize(self._ctx.device)  # the transfers' threads do not use the loop's stream
             self._serve_state(decision)
             state = self._catch_up.download(decision.download, lambda: self._loop.tensors().values())
-            if state is not None:
-                self._load_state(state)
-            elif self._workers.rank == 0:
+            if state is None and self._workers.rank == 0:
                 self._transport.wait(POLL_SECONDS)
-        if decision.download is not None and not decision.download.follows:
-            self._pause_seconds += time.monotonic() - begin
+        if state is not None:
+            with self.busy():
+                self._load_state(state)
 
     def _state(self) -> dict[str, Any]:
         """Return what a joining node needs."""
@@ -395,13 +383,12 @@ class JobNode(NodeSession):
         self._loop.load_state_dict(state["loop"])
         self._awaits_share = True
         self._assignment = None
-        self._peers.update(step=self._loop.step)
-        if self._participant is not None:
+        self._note_step()
+        if self._workers.rank == 0:
             can_continue = state.get("can_continue", True)
-            self._participant.adopt(record, is_exact=can_continue)
-            self._can_join_open_round = can_continue
+            self._participant.adopt(record, can_continue=can_continue)
             if "updates" in state and self._participant.latest is not None:
-                lag = max(0, self._participant.latest.state.index - record.state.index)
+                lag = max(0, self._participant.latest.num_commits - record.num_commits)
                 self._catch_up.note_lag(lag, can_join=can_continue)
 
     # --- rounds -------------------------------------------------------------------------------------------------------
@@ -412,7 +399,7 @@ class JobNode(NodeSession):
         membership.norms = UpdateNorms()
         if membership.purpose is None:
             membership.is_void = False
-            prefix = FINISH if self._is_finishing else "update"
+            prefix = "finish" if self._is_finishing else "update"
             membership.purpose = f"{prefix} {self._memberships.index(membership)} in step {self._loop.step}"
             membership.weight = 0.0
             if self._assignment is not None and not self._awaits_share:
@@ -421,7 +408,7 @@ class JobNode(NodeSession):
         share = None
         repeats_steps = self.record is not None and self.record.spec.repeats_steps
         if self._is_in_step and self._assignment is not None and repeats_steps:
-            share = (self._assignment.start, self._assignment.stop)
+            share = range(self._assignment.start, self._assignment.stop)
         record = self._open_round(membership.purpose, share)
         if record is None and share is not None:
             membership.purpose = None
@@ -429,8 +416,6 @@ class JobNode(NodeSession):
             raise RepeatStep
         self._open = membership
         if record is None:
-            self._is_exact = False
-            self._peers.update(is_exact=False)
             is_void = membership.is_void
             return replace(membership.local, rejoined=is_void, is_void=is_void, norms=membership.norms)
 
@@ -458,7 +443,7 @@ class JobNode(NodeSession):
             return False
         elif self._finish_exchange(exchange, self._report(membership, exchange) if succeeded else None):
             assert self.record is not None, "the round was committed"
-            self.rounds_by_num_nodes[len(exchange.node_ids)] += 1
+            self.rounds_by_num_nodes[exchange.num_nodes] += 1
             self._loop.on_commit(self.record)
         else:
             return False
@@ -469,7 +454,7 @@ class JobNode(NodeSession):
         """Return this worker's part of the acknowledgement of a strategy's round."""
         hooks = membership.shared_state
         replica = None
-        if len(exchange.node_ids) > 1 and isinstance(hooks, StepHooks):
+        if exchange.num_nodes > 1 and isinstance(hooks, StepHooks):
             replica = summarize_replica(hooks.replica_tensors(), exchange.name, hooks.steps_per_round)
         return self._loop.report().replace(
             update_norm=membership.norms.contribution_norm(),
@@ -526,31 +511,37 @@ class JobNode(NodeSession):
             self._open.shared_state.wait_for_transfers()
         if self._open is not None and self._open.exchange is not None:
             self._open.exchange.group.abort("another round has begun")
+            self._abandon_round()
         self._open = None
 
-    def _open_round(self, purpose: str, share: tuple[int, int] | None = None) -> JobRecord | None:
-        """Return the record of the next round, or None if this node cannot take part. See `Participant.poll_round`."""
-        if self.has_left or self.final_step is not None or not self._is_exact:
+    def _abandon_round(self) -> None:
+        if self._protocol is not None:
+            self._protocol.abandon_round()
+
+    def _open_round(self, purpose: str, share: range | None = None) -> JobRecord | None:
+        """Return the record of the next round, or None if this node cannot take part. See `poll_round`."""
+        if self.has_left or self.final_step is not None:
             return None
-        decision = self._decide(lambda: NodeDecision(action=self._protocol.poll_round(purpose, share)))
+        decision = self._decide(lambda: NodeDecision(action=self._rounds.poll_round(purpose, share)))
         return self.record if decision.action == "exchange" else None
 
     def _open_round_exchange(self, record: JobRecord, purpose: str) -> tuple[WatchedExchange, Members]:
-        name = _digest([record.round_id, purpose])
-        return self._open_exchange(name, record.members, lambda: self._protocol.reason_to_abort(record))
+        return self._open_exchange(_digest([record.round_id, purpose]), record)
 
     def _finish_exchange(self, exchange: WatchedExchange, report: Report | None, *, ends_job: bool = False) -> bool:
         """Return whether the round was committed. `report` is None if the exchange has failed on this worker."""
         is_own_failure = report is None and not exchange.group.is_aborted_externally
+        if self._leave_failure is not None:
+            report = None
         if report is None:
             self._monitor.abort(exchange, "it has raised an error on this node")
         outcomes = self._workers.share([report and report.encode().decode(), is_own_failure])
         is_committed = False
         if all(text is not None for text, _ in outcomes):
             reports = [Report.model_validate_json(text) for text, _ in outcomes]
-            is_committed = self._commit(merge_reports(reports, self._peers.own.node.shards), ends_job=ends_job)
-        elif self._participant is not None:
-            self._participant.fail_round()
+            is_committed = self._commit(merge_reports(reports, self._shards), ends_job=ends_job)
+        else:
+            self._abandon_round()
 
         if is_committed:
             self._own_failures = 0
@@ -568,9 +559,9 @@ class JobNode(NodeSession):
         if self.has_left:
             return False
         step = self._loop.step + 1 if self._is_in_step else self._loop.step
-        report = report.replace(wants_standby=self._wants_standby)
+        report = report.replace(standby_steps=self._requested_standby_steps)
         decision = self._decide(
-            lambda: NodeDecision(action=self._protocol.poll_commit(report, step, ends_job=ends_job))
+            lambda: NodeDecision(action=self._rounds.poll_commit(report, step, ends_job=ends_job))
         )
         return decision.action == "apply"
 
@@ -585,7 +576,7 @@ class JobNode(NodeSession):
             assert self.record is not None, "this node is a member"
             self._assignment = self._assignment or _assignment_in(self.record, self.id, self._loop.step)
             # Members that are still training drop out of this round, and later download the final model.
-            if self._gather(f"{FINISH} after step {self._loop.step}", Report()) is not None:
+            if self._gather(f"finish after step {self._loop.step}", Report()) is not None:
                 finish_strategy()
                 has_finished_strategy = True
                 self._commit_final_model()
@@ -598,17 +589,13 @@ class JobNode(NodeSession):
             self._loop.load_tensors(self._final_tensors)
 
     def _commit_final_model(self) -> None:
-        purpose = f"{FINISH} with the final model"
+        purpose = "final model"
         while (record := self._open_round(purpose)) is not None:
             exchange, members = self._open_round_exchange(record, purpose)
-            source = None
-            for position, member in enumerate(record.members):
-                if member.id == self._loop.final_source:
-                    source = members.nodes.index(position)
             tensors = {}
             report = None
             with suppress(RuntimeError):
-                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members, source)
+                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members.group)
                 report = Report()
             if self._finish_exchange(exchange, report, ends_job=True):
                 self._loop.load_tensors(tensors)
@@ -618,15 +605,17 @@ class JobNode(NodeSession):
         assert self.record is not None, "this node has the final state"
         self.final_step = self.record.step
         self._loop.step = self.record.step
-        self._previous_job = self.record.job_id
-        self._announce_departure(None)
+        if self._protocol is not None:
+            self._protocol.leave()
 
-    def close(self) -> None:
+    def close(self, error: str | None = None) -> None:
+        if self._protocol is not None:  # first, so that the others do not repeat the round with this node
+            self._protocol.leave(error or self._leave_failure)
         for membership in self._memberships:
             if membership.exchange is not None:
                 membership.exchange.group.abort("this node has left")
                 self._close_exchange(membership.exchange)
-        super().close()
+        super().close(error)
         self._memberships = ()
         self._final_tensors = {}
 
@@ -641,11 +630,14 @@ def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:
     return Assignment(step=step, start=member.start, stop=member.stop, fraction=fraction)
 
 
-def _log_standby(unit: int | None) -> None:
-    reason = "the others are faster without it"
-    if unit is not None:
-        reason = f"nodes get whole micro-batches of {unit} samples, and it is too slow for one or none is left"
-    logger.warning("This node is on standby, because %s. It will get the final model", reason)
+def _log_standby(reason: StandbyReason, unit: int | None) -> None:
+    if reason == "late":
+        logger.warning("This node was left out of the job because it was late, and will join again soon")
+        return
+    cause = "the others are faster without it"
+    if reason == "slow" and unit is not None:
+        cause = f"nodes get whole micro-batches of {unit} samples, and it is too slow for one or none is left"
+    logger.warning("This node is on standby, because %s. It will get the final model", cause)
 
 
 def _digest(value: Any) -> str:

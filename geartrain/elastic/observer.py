@@ -7,11 +7,19 @@ import time
 from contextlib import closing
 
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.common.job_record import Member
 from geartrain.elastic.client import Client
+from geartrain.elastic.heartbeat import (
+    DISCOVERY_SECONDS,
+    SILENCE_SECONDS,
+    describe_version_mismatch,
+    is_running,
+    precedence,
+    read_presences,
+    read_records,
+)
 from geartrain.elastic.invite import Invite
-from geartrain.elastic.presence import Peers
-from geartrain.elastic.protocol import parse_record, random_id
+from geartrain.elastic.presence import NodeState
+from geartrain.elastic.protocol import random_id
 from geartrain.elastic.status import JobStatus, summarize_job
 
 _POLL_SECONDS = 0.1
@@ -20,13 +28,13 @@ _TIMEOUT_SECONDS = 30.0
 
 
 def status(invite: str | os.PathLike[str]) -> JobStatus:
-    """Return the progress and the nodes of an elastic job. This listens for heartbeats for one to five seconds.
+    """Return the progress and the nodes of the job whose main node is running. This listens for about a second.
 
     Args:
         invite: The invite from `serve`, or its path.
 
     Raises:
-        ConfigurationError: If the invite is invalid, or the server rejects it.
+        ConfigurationError: If the invite is invalid, the server rejects it, or the main node has another version.
         RunError: If the server cannot be reached.
     """
     with closing(JobObserver(Invite.load(invite))) as observer:
@@ -37,10 +45,7 @@ class JobObserver:
     """A connection that reconnects until it is closed. It sends no heartbeats, so the nodes do not notice it."""
 
     def __init__(self, invite: Invite) -> None:
-        observer = Member(id=random_id(), name="status")
-        self._min_nodes = invite.min_nodes
-        self._client = Client(invite, observer.id)
-        self._peers = Peers(self._client, observer)
+        self._client = Client(invite, random_id(), "observer")
 
     def read(self) -> JobStatus:
         """Return the current status. It raises the same errors as `status`."""
@@ -61,20 +66,23 @@ class JobObserver:
         self._client.close()
 
     def poll(self) -> JobStatus | None:
-        """Return the current status without waiting, or None while it is unknown.
-
-        Raises:
-            ConfigurationError: If the server rejects the invite, or the job's record is invalid.
-        """
-        entry = self._client.read()
-        if entry is None or not self._peers.has_discovered_all():
+        """Return the current status without waiting, or None while it is unknown. Raises `ConfigurationError`."""
+        self._client.check()
+        if self._client.listening_seconds() < DISCOVERY_SECONDS:
             return None
-        record = parse_record(entry.value)
-        if record is None and entry.value:
-            raise ConfigurationError("the job's record is invalid\n  install the nodes' version of geartrain here")
-        alive = self._peers.alive()
-        if record is not None and not record.is_finished:
-            unheard = tuple(member for member in record.members if member.id not in alive)
-            if len(self._peers.failed(unheard)) < len(unheard):  # it is too early to call them disconnected
-                return None
-        return summarize_job(record, alive, self._min_nodes, time.time())
+        alive = {}
+        for heartbeat in read_presences(self._client).values():
+            presence = heartbeat.message
+            if presence is not None and presence.state is not NodeState.LEFT and heartbeat.age < SILENCE_SECONDS:
+                alive[presence.node.id] = presence
+
+        heartbeats = sorted(read_records(self._client).values(), key=lambda heartbeat: heartbeat.age)
+        running = [heartbeat for heartbeat in heartbeats if is_running(heartbeat)]
+        records = [heartbeat.message for heartbeat in running if heartbeat.message is not None]
+        if records:
+            return summarize_job(min(records, key=precedence), alive, time.time())
+        if running:
+            mismatch = describe_version_mismatch(running[0].header)
+            raise ConfigurationError("the main node {}\n  install the same version here", mismatch)
+        last_record = heartbeats[0].message if heartbeats else None
+        return summarize_job(last_record, alive, time.time(), is_main_running=False)

@@ -1,156 +1,84 @@
-"""What nodes say in their heartbeats, and which of them count as alive."""
+"""What a node tells the main node in its heartbeats."""
 
 from __future__ import annotations
 
-from functools import lru_cache
-from typing import Any
+from enum import StrEnum
 
-from pydantic import PositiveInt, ValidationError
+from pydantic import NonNegativeInt
 
-from geartrain.common.job_record import Identifier, Member, Message, State
-from geartrain.elastic.transport import JobTransport
+from geartrain.common.job_record import Identifier, Member, Message, Report
 
-SILENCE_SECONDS = 5.0
-"""A node that is not heard for this long has failed."""
 
-DISCOVERY_SECONDS = 1.2
-"""After listening for this long, a node has heard the others that are connected."""
+class NodeState(StrEnum):
+    """Where a node stands in the job, as it sees it."""
+
+    STARTING = "starting"  # its loop is not ready, or it has not found a main node
+    WAITING = "waiting"  # it wants the members to pause, so that it can download the state
+    CATCHING_UP = "catching up"  # it downloads the state and replays the updates while the members train
+    CAUGHT_UP = "caught up"  # it has done that, and can enter the open round
+    TRAINING = "training"
+    FINISHING = "finishing"  # it is a member whose loop has ended
+    STANDBY = "standby"
+    LEFT = "left"
+
+
+class Activity(StrEnum):
+    """What the workers of a node are doing. This decides whether it is late."""
+
+    COMPUTING = "computing"  # or hanging, which looks the same
+    WAITING = "waiting"  # all of them wait for other nodes
+    BUSY = "busy"  # one of them compiles, receives data or does announced work
+
+
+class Acknowledgement(Message):
+    """Says that a node has the result of a round. `step` is the `JobRecord.step` that it expects of the commit."""
+
+    step: NonNegativeInt
+    report: Report
+
+
+class RoundStatus(Message):
+    """A node's part in the last round that it has opened.
+
+    Attributes:
+        purpose: Says what is exchanged. A round is only committed if that is equal on all members.
+        is_abandoned: Whether it will never acknowledge the round.
+    """
+
+    id: Identifier
+    purpose: str
+    acknowledgement: Acknowledgement | None = None
+    is_abandoned: bool = False
 
 
 class DownloadRequest(Message):
-    """Asks the member `donor` for the state, on the channel `id`. With `follows`, also for all later updates."""
+    """Asks the main node for the state, on the channel `id`. With `follows`, also for all later updates."""
 
     id: Identifier
-    donor: Identifier
     follows: bool = False
 
 
-class MeasuringPlan(Message):
-    """The nodes that measure their links together, on the channel `id`."""
-
-    id: Identifier
-    nodes: tuple[Member, ...]
-
-
-class BatchProposal(Message):
-    """The batch sizes for a job that does not exist yet; see `JobSpec`. The one with the earliest Unix time counts."""
-
-    time: float
-    batch: PositiveInt
-    loader_batch: PositiveInt
-
-
 class Presence(Message):
-    """The payload of a node's heartbeats.
+    """The message in the heartbeats of a node that is not the main node.
 
     Attributes:
-        job_id: The job that has accepted it, or that its checkpoint belongs to.
-        state, step: The last committed state that it has, if any, and the steps that its loop has completed.
-        is_exact: False if it has since applied an update that was not committed.
-        is_evicted: Whether its weights are those with which it was evicted. The job never continues from them.
-        is_standby: Whether it waits outside the job, because it has no share.
-        is_waiting: Whether it wants to become a member.
-        is_ready: Whether the members should pause for that.
-        is_paused: Whether it is a member that waits between two steps, and so can send the state.
-        is_blocked: Whether it waits for an exchange or a commit.
-        round_id, purpose: Its open round, and what it exchanges in it.
-        download, closed_uploads: Its request for the state, and the last requests that it no longer serves.
-        is_choosing, measuring: Whether it needs a strategy for a job that does not exist yet, and how it finds one.
-        is_timing: Whether it still times its own step, and so cannot measure links yet.
-        proposal: The batch sizes with which it would create the job.
-        has_left: Whether it is about to disconnect.
+        main_id: The main node whose job it has accepted.
+        state_id: The committed state that it has, if any.
+        step: The steps that its loop has completed.
+        error: Why it has left, unless it was told to or its loop has ended.
     """
 
     node: Member
-    job_id: Identifier | None = None
-    state: State | None = None
-    step: int = 0
-    is_exact: bool = True
-    is_evicted: bool = False
-    is_standby: bool = False
-    is_waiting: bool = False
-    is_ready: bool = True
-    is_paused: bool = False
-    is_blocked: bool = False
-    round_id: Identifier | None = None
-    purpose: str = ""
+    state: NodeState = NodeState.STARTING
+    activity: Activity = Activity.COMPUTING
+    main_id: Identifier | None = None
+    state_id: Identifier | None = None
+    step: NonNegativeInt = 0
+    round: RoundStatus | None = None
     download: DownloadRequest | None = None
-    closed_uploads: tuple[Identifier, ...] = ()
-    is_choosing: bool = False
-    measuring: MeasuringPlan | None = None
-    is_timing: bool = False
-    proposal: BatchProposal | None = None
-    has_left: bool = False
-
-
-class Peers:
-    """Sends this node's presence, and reads that of the others. Only one thread may update it.
-
-    Attributes:
-        own: This node's presence.
-        is_healthy: While it is False, no heartbeats are sent.
-        is_blocked: See `Presence`. Any thread may set these two.
-    """
-
-    def __init__(self, transport: JobTransport, node: Member, *, sends_heartbeats: bool = True) -> None:
-        self._transport = transport
-        self._sends_heartbeats = sends_heartbeats
-        self.own = Presence(node=node)
-        self.is_healthy = True
-        self.is_blocked = False
-
-    def update(self, **changes: Any) -> None:
-        """Change fields of `own`. The others learn of it with the next heartbeat."""
-        self.own = self.own.replace(**changes)
-
-    def announce(self, **changes: Any) -> None:
-        """Change fields of `own`, and send a heartbeat at once if they differ. Heartbeats begin with the first."""
-        if any(getattr(self.own, name) != value for name, value in changes.items()):
-            self.update(**changes)
-            if self._sends_heartbeats:
-                self._transport.set_heartbeat(self._payload)
-
-    def _payload(self) -> bytes | None:
-        if not self.is_healthy:
-            return None
-        return self.own.replace(is_blocked=self.is_blocked).encode()
-
-    def alive(self) -> dict[str, Presence]:
-        """Return the other nodes that were heard lately, by ID."""
-        return {node_id: presence for node_id, presence in self._heard().items() if not presence.has_left}
-
-    def failed(self, nodes: tuple[Member, ...]) -> list[Member]:
-        """Return those of `nodes` that are gone. A node that was deaf itself does not blame the others for silence."""
-        heard = self._heard()
-        can_judge = self._transport.listening_seconds() >= SILENCE_SECONDS
-        failed = []
-        for node in nodes:
-            is_gone = heard[node.id].has_left if node.id in heard else can_judge
-            if is_gone and node.id != self.own.node.id:
-                failed.append(node)
-        return failed
-
-    def has_discovered_all(self) -> bool:
-        """Return whether `alive` has had the time to become complete."""
-        return self._transport.listening_seconds() >= DISCOVERY_SECONDS
-
-    def _heard(self) -> dict[str, Presence]:
-        heard = {}
-        for heartbeat in self._transport.heartbeats().values():
-            presence = _parse_presence(heartbeat.payload) if heartbeat.age < SILENCE_SECONDS else None
-            if presence is not None and presence.node.id != self.own.node.id:
-                heard[presence.node.id] = presence
-        return heard
+    error: str | None = None
 
 
 def worker_address(node_id: str, rank: int = 0) -> str:
     """Return the address of a node's worker on the `JobTransport`."""
     return node_id if rank == 0 else f"{node_id}-{rank}"
-
-
-@lru_cache(maxsize=256)
-def _parse_presence(payload: bytes) -> Presence | None:
-    try:
-        return Presence.model_validate_json(payload)
-    except ValidationError:
-        return None

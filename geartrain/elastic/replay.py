@@ -1,7 +1,7 @@
-"""What a node sends to one that catches up while the members keep training.
+"""What the main node sends to one that catches up while the members keep training.
 
 It sends a snapshot, and then after each commit the updates that lead to the new state. Both have the form of the state
-that a paused member sends, except that "updates" stands for the large part of each `ReplayableState`.
+that it sends in a pause, except that "updates" stands for the large part of each `ReplayableState`.
 """
 
 from __future__ import annotations

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Mapping
 
 from geartrain.common.job_record import JobRecord, Member, ReplicaSummary, Report
 
 MAX_STRIKES = 3
+
+OUTLIER_FACTOR = 100
+"""An update is rejected if it is this many times as large as both the other nodes' and the recent ones."""
 
 # Distances between replicas, relative to the norm of the weights. In 100 steps on a CPU, AdamW's kernels drift apart by
 # 4e-9, and Muon's precisions by up to 2e-3 (`python -m benchmarks replica-drift`). Unlike GPUs were not measured.
@@ -18,14 +22,13 @@ _STEPS_BETWEEN_REPAIRS = 100
 
 
 def review_replicas(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
-    """Return the record without the members whose weights are far from the job's. The round must then be repeated."""
-    reference, distances = _distances_from_majority(record, reports)
-    for member, (distance, epsilon) in distances.items():
+    """Return the record without the members whose weights are far from the main node's."""
+    for member, (distance, epsilon) in _distances_from_main(record, reports).items():
         if distance > _eviction_limit(epsilon):
             detail = "its weights are not finite"
             if math.isfinite(distance):
                 detail = (
-                    f"its weights differ from those of {reference} by {distance:.1%}; "
+                    f"its weights differ from those of {record.main.name} by {distance:.1%}; "
                     "check its hardware, and that it clips, schedules and updates like the others"
                 )
             record = record.without(member.id).with_event("evicted", member, now, detail)
@@ -34,14 +37,13 @@ def review_replicas(record: JobRecord, reports: Mapping[str, Report], now: float
 
 def repair_drift(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
     """Return the record of a commit, in which the members whose weights have drifted download the job's."""
-    reference, distances = _distances_from_majority(record, reports)
-    for member, (distance, epsilon) in distances.items():
+    for member, (distance, epsilon) in _distances_from_main(record, reports).items():
         repairs = [event.step for event in record.events if event.kind == "repaired" and event.node_id == member.id]
         is_too_soon = bool(repairs) and record.step < repairs[-1] + _STEPS_BETWEEN_REPAIRS
         if distance > _drift_limit(epsilon) and not is_too_soon:
-            detail = f"its weights have drifted from those of {reference} by {distance:.1e} of their norm"
+            detail = f"its weights have drifted from those of {record.main.name} by {distance:.1e} of their norm"
             record = record.without(member.id).with_event("repaired", member, now, detail)
-            record = record.replace(joining=(*record.joining, member.replace(needs_repair=True)))
+            record = record.replace(joining=(*record.joining, member))
     return record
 
 
@@ -53,29 +55,17 @@ def _eviction_limit(epsilon: float) -> float:
     return max(_EVICTION_DISTANCE, 8 * epsilon)
 
 
-def _distances_from_majority(
-    record: JobRecord, reports: Mapping[str, Report]
-) -> tuple[str, dict[Member, tuple[float, float]]]:
-    """Return the name of the member that most agree with, and each one's distance from it and rounding error."""
-    replicas = {}
-    for member in record.members:
+def _distances_from_main(record: JobRecord, reports: Mapping[str, Report]) -> dict[Member, tuple[float, float]]:
+    """Return each other member's distance from the main node's weights, and the rounding error of those."""
+    reference = reports[record.main_id].replica
+    if reference is None or not math.isfinite(reference.norm):
+        return {}
+    distances = {}
+    for member in record.members[1:]:
         replica = reports[member.id].replica
         if replica is not None:
-            replicas[member] = replica
-
-    def support(member: Member) -> tuple[int, bool, int]:
-        own = replicas[member]
-        distances = [_distance(other, own) for other in replicas.values()]
-        close = sum(distance <= _eviction_limit(own.epsilon) for distance in distances)
-        equal = sum(distance <= _drift_limit(own.epsilon) for distance in distances)
-        return close, reports[member.id].is_finite, equal
-
-    candidates = [member for member, replica in replicas.items() if math.isfinite(replica.norm)]
-    if not candidates:
-        return "", {}
-    best = max(candidates, key=support)  # the first of equals, which is the most senior
-    reference = replicas.pop(best)
-    return best.name, {member: (_distance(each, reference), reference.epsilon) for member, each in replicas.items()}
+            distances[member] = (_distance(replica, reference), reference.epsilon)
+    return distances
 
 
 def _distance(replica: ReplicaSummary, reference: ReplicaSummary) -> float:
@@ -87,7 +77,7 @@ def _distance(replica: ReplicaSummary, reference: ReplicaSummary) -> float:
 
 
 def review_learning_rates(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
-    """Return the record without the members that follow another schedule. As with the recipe, seniority decides."""
+    """Return the record without the members that follow another schedule."""
     advice = "use the same schedule on all nodes, and compute it from job.step"
     for member in record.members[1:]:
         if mismatch := reports[member.id].learning_rates.mismatch:
@@ -108,47 +98,64 @@ def review_learning_rates(record: JobRecord, reports: Mapping[str, Report], now:
 
 
 def review_clipping(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
-    """Return the record without the members that clip their gradients in another way than the most senior one."""
-    senior = record.members[0]
-    expected = reports[senior.id].clipping
+    """Return the record without the members that clip their gradients in another way than the main node."""
+    main = record.main
+    expected = reports[main.id].clipping
     if expected is None:
         return record
     for member in record.members:
         clipping = reports[member.id].clipping
         if clipping not in (None, expected):
-            detail = f"its gradient clipping is {clipping}, but {expected} on {senior.name}; use the same on all nodes"
+            detail = f"its gradient clipping is {clipping}, but {expected} on {main.name}; use the same on all nodes"
             record = record.without(member.id).with_event("evicted", member, now, detail)
     return record
 
 
-def review_updates(record: JobRecord, reports: Mapping[str, Report], now: float) -> tuple[JobRecord, bool]:
-    """Return the record with the consequences of non-finite updates, and whether the round may be committed.
+def review_updates(
+    record: JobRecord, reports: Mapping[str, Report], now: float, recent_norm: float
+) -> tuple[JobRecord, bool]:
+    """Return the record with the consequences of faulty updates, and whether the round may be committed.
 
     If not, it is undone, including all residuals, and repeated with a weight of zero for the members at fault.
     """
     active = [member for member in record.members if not member.is_muted]
-    faulty = [member for member in active if not reports[member.id].is_finite]
-    reason = "its update was not finite"
-    if active and not faulty and not all(reports[member.id].is_result_finite for member in record.members):
-        faulty = [max(active, key=lambda member: reports[member.id].update_norm or 0.0)]
-        reason = "its update was so large that the exchange overflowed"
-
-    if len(faulty) == len(active):
+    faults = _find_faults(active, reports, recent_norm)
+    if len(faults) == len(active):
         failure = f"no node had a finite update after step {record.step}; lower the learning rate, or check the data"
         return record.replace(failure=failure), False
 
-    for member in faulty:
+    for member, reason in faults.items():
         strikes = member.strikes + 1
-        if strikes >= MAX_STRIKES:
-            detail = f"{reason}, {strikes} rounds in a row; check its data, its precision and its hardware"
-            record = record.without(member.id).with_event("evicted", member, now, detail)
-        else:
+        detail = f"{reason}, {strikes} rounds in a row; check its data, its precision and its hardware"
+        if strikes < MAX_STRIKES:
             muted = member.replace(strikes=strikes, is_muted=True)
             members = tuple(muted if other.id == member.id else other for other in record.members)
             record = record.replace(members=members).with_event("rejected", member, now, reason)
-    if faulty:
+        elif member.id == record.main_id:
+            return record.replace(failure=f"the main node {member.name} has failed: {detail}"), False
+        else:
+            record = record.without(member.id).with_event("evicted", member, now, detail)
+    if faults:
         return record, False
     return record.replace(members=tuple(_after_commit(each, reports[each.id]) for each in record.members)), True
+
+
+def _find_faults(active: list[Member], reports: Mapping[str, Report], recent_norm: float) -> dict[Member, str]:
+    """Return the members whose updates must not be applied, with the reason."""
+    faults = {member: "its update was not finite" for member in active if not reports[member.id].is_finite}
+    if faults or not active:
+        return faults
+    norms = {member: reports[member.id].update_norm or 0.0 for member in active}
+    for member, norm in norms.items():
+        # A spike on all nodes, or on a lone one, is part of the training. The median allows for a second faulty node.
+        others = [other_norm for other, other_norm in norms.items() if other is not member and other_norm > 0]
+        if others and recent_norm > 0:
+            ratio = norm / max(statistics.median_low(others), recent_norm)
+            if ratio > OUTLIER_FACTOR:
+                faults[member] = f"its update was {ratio:,.0f} times as large as the other nodes' and the recent ones"
+    if not faults and not all(report.is_result_finite for report in reports.values()):
+        faults[max(active, key=norms.__getitem__)] = "its update was so large that the exchange overflowed"
+    return faults
 
 
 def _after_commit(member: Member, report: Report) -> Member:

@@ -1,18 +1,28 @@
-"""The pure functions from which a node derives the next record: who may join, what is committed, and the shares."""
+"""The pure functions from which the main node derives the next record: who may join, what is committed, and the shares."""
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.recipe import Recipe, recipe_differences
 from geartrain.core.splits import share_ranges
 from geartrain.elastic.review import review_clipping, review_learning_rates, review_replicas, review_updates
-from geartrain.elastic.shares import Capacity, divide
+from geartrain.elastic.shares import MIN_SPEEDUP, Capacity, divide, predicted_speedup
 
+MIN_DEADLINE_SECONDS = 30.0
+
+_DEADLINE_FACTOR = 3
 _SMOOTHING_SECONDS = 10.0
+
+_SUSTAINED_STEPS = 10
+"""Other shares must promise a gain for this many steps in a row, since the speeds are noisy."""
+
+_URGENT_SPEEDUP = 2.0
+"""Noise does not explain this gain, and every step without it is expensive."""
+
 _DATASET_FIELD = re.compile(r"(length|checksum) of (the dataset|\w+_data)")
 
 
@@ -27,8 +37,6 @@ def advice_for(differences: Sequence[str]) -> list[str]:
     advice = ["give all nodes the same task and options"]
     if any(_DATASET_FIELD.match(name) for name in names):
         advice.append("seed any random split or shuffle of the data equally on all nodes")
-    if "steps" in names:
-        advice.append("to continue a checkpoint with other options, serve a new folder")
     return advice
 
 
@@ -36,30 +44,56 @@ def _compared_fields(spec: JobSpec) -> Recipe:
     return {
         "strategy": spec.chooser or spec.strategy,
         "batch": str(spec.batch),
-        "steps": str(spec.steps),
         "repeats failed steps": "as needed" if spec.chooser else str(spec.repeats_steps),
         **spec.recipe,
     }
 
 
-def review_round(record: JobRecord, reports: Mapping[str, Report], now: float) -> tuple[JobRecord, bool]:
-    """Return the record with the consequences of the members' reports, and whether the round may be committed."""
-    for review in (review_replicas, review_learning_rates, review_clipping):
+def round_deadline(record: JobRecord, step: int) -> float:
+    """Return for how many seconds the main node, which has completed `step` steps, waits for the others in a round."""
+    step_seconds = record.step_seconds or 0.0
+    for member in record.members:
+        if member.speed:
+            step_seconds = max(step_seconds, len(member.share) / member.speed)
+    num_steps = max(1, step + 1 - record.step)
+    return max(MIN_DEADLINE_SECONDS, _DEADLINE_FACTOR * num_steps * step_seconds)
+
+
+def add_member(record: JobRecord, node: Member, now: float) -> JobRecord:
+    """Return the record with `node` as a member without a share."""
+    taken = {member.name for member in record.members}  # several nodes may run on one machine
+    numbered = [f"{node.name}-{number}" for number in range(2, len(taken) + 2)]
+    node = node.replace(name=next(name for name in [node.name, *numbered] if name not in taken))
+    is_repaired = any(event.kind == "repaired" for event in record.events[-1:] if event.node_id == node.id)
+    record = record.without(node.id)
+    record = record.replace(members=(*record.members, node))
+    return record if is_repaired or record.is_finished else record.with_event("joined", node, now)
+
+
+def review_round(
+    record: JobRecord, reports: Mapping[str, Report], now: float, recent_norm: float = 0.0
+) -> tuple[JobRecord, bool]:
+    """Return the record with the consequences of the members' reports, and whether the round may be committed.
+
+    Args:
+        recent_norm: The largest update in the recent commits, or 0 if there was none.
+    """
+    for review in (_review_data, review_replicas, review_learning_rates, review_clipping):
         reviewed = review(record, reports, now)
         if len(reviewed.members) < len(record.members):
             return reviewed, False
-    return review_updates(record, reports, now)
+    return review_updates(record, reports, now, recent_norm)
 
 
-def evict_for_other_data(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
-    """Return the record without the members whose loader gave another global batch than a more senior one's."""
-    expected: dict[int, int] = {}
-    for member in record.members:
+def _review_data(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
+    """Return the record without the members whose loader gave another global batch than the main node's."""
+    expected = reports[record.main_id].data_checksum
+    if expected is None:
+        return record
+    step, checksum = expected
+    for member in record.members[1:]:
         reported = reports[member.id].data_checksum
-        if reported is None:
-            continue
-        step, checksum = reported
-        if expected.setdefault(step, checksum) != checksum:
+        if reported is not None and reported[0] == step and reported[1] != checksum:
             detail = (
                 f"its loader gave other samples than the job's in step {step + 1}; seed the dataset and its sampler "
                 "equally on all nodes, and read a stream with the same num_workers"
@@ -76,17 +110,24 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
         record = record.replace(loss=sum(report.loss_sum for report in accepted) / denominator)
 
     samples = sum(report.samples for report in accepted)
-    senior = next(iter(reports.values()))
-    if senior.new_strategy is not None:
-        strategy, repeats_steps = senior.new_strategy
+    main = reports[record.main_id]
+    if main.new_strategy is not None:
+        strategy, repeats_steps = main.new_strategy
         record = record.replace(spec=record.spec.replace(strategy=strategy, repeats_steps=repeats_steps))
-    if senior.job_samples:
+    if main.job_samples:
         # A node may acknowledge a delayed round early. What it then seems to drop is made up in the next round.
-        record = record.replace(dropped_samples=record.dropped_samples + senior.job_samples - samples)
+        record = record.replace(dropped_samples=record.dropped_samples + main.job_samples - samples)
+
+    positions = dict(record.local_positions)
+    for member in record.members:
+        position = reports[member.id].local_position
+        if member.data_id is not None and position is not None:
+            positions[member.data_id] = position
 
     members = tuple(_with_capacity(member, reports[member.id]) for member in record.members)
     record = _with_throughput(record, step - record.step, samples, now)
-    return record.replace(step=step, time=now, members=members, samples=record.samples + samples)
+    record = record.replace(members=members, local_positions=positions)
+    return record.replace(step=step, time=now, samples=record.samples + samples).at_step(step)
 
 
 def _with_capacity(member: Member, report: Report) -> Member:
@@ -94,14 +135,14 @@ def _with_capacity(member: Member, report: Report) -> Member:
         member = member.replace(max_share=report.max_share)
     if report.speed is not None:
         member = member.replace(speed=report.speed)
-    return member.replace(wants_standby=report.wants_standby)
+    return member
 
 
 def _with_throughput(record: JobRecord, steps: int, samples: int, now: float) -> JobRecord:
-    # The job stands still until a node has joined, perhaps for days if it is the first one after a stop.
+    # The job stands still until a node has joined, perhaps for long if it waits for a minimum number of them.
     begin = max([record.time, *(event.time for event in record.events if event.kind == "joined")])
     seconds = now - begin
-    if steps <= 0 or seconds <= 0:  # the nodes' clocks may differ
+    if steps <= 0 or seconds <= 0:  # the clock may have been set
         return record
     step_seconds = seconds / steps
     if record.step_seconds is not None:
@@ -113,31 +154,75 @@ def _with_throughput(record: JobRecord, steps: int, samples: int, now: float) ->
 
 
 def assign_shares(record: JobRecord) -> JobRecord:
-    """Return the record with the global batch divided among its members."""
-    batch = record.spec.batch
-    if batch is None:
+    """Return the record with the global batch divided anew among its members, from its step on."""
+    if record.spec.batch is None:
         return record
-    unit = record.spec.microbatch or 1
+    return _with_next_shares(record, _best_shares(record), record.step).at_step(record.step)
+
+
+def after_removal(record: JobRecord) -> JobRecord:
+    """Divide the batch again, unless the remaining members may already have computed their shares for good."""
+    is_anyone_training = any(member.share for member in record.members)
+    if record.spec.repeats_steps or not is_anyone_training:
+        return assign_shares(record)
+    return record
+
+
+def balance_shares(record: JobRecord) -> JobRecord:
+    """Return the record of a commit, with a plan for other shares once those have long promised a clear gain."""
+    if record.spec.batch is None:
+        return record
+    shares = _best_shares(record)
+    speedup = predicted_speedup([len(member.share) for member in record.members], shares, _capacities(record))
+    if math.isinf(speedup):
+        return assign_shares(record)
+    if record.next_shares_step is not None:
+        return record
+    if speedup < MIN_SPEEDUP:
+        return record.replace(imbalanced_since=None)
+    since = record.step if record.imbalanced_since is None else record.imbalanced_since
+    if speedup < _URGENT_SPEEDUP and record.step - since < _SUSTAINED_STEPS:
+        return record.replace(imbalanced_since=since)
+    prefetch_steps = max(member.prefetch_steps for member in record.members)
+    first_step = record.step + prefetch_steps + 1 if prefetch_steps else record.step
+    return _with_next_shares(record, shares, first_step).at_step(record.step)
+
+
+def _with_next_shares(record: JobRecord, shares: Sequence[int], step: int) -> JobRecord:
+    members = []
+    for member, positions in zip(record.members, share_ranges(shares), strict=True):
+        members.append(member.replace(next_start=positions.start, next_stop=positions.stop))
+    return record.replace(members=tuple(members), next_shares_step=step, imbalanced_since=None)
+
+
+def _capacities(record: JobRecord) -> list[Capacity]:
     capacities = []
     for member in record.members:
         minimum = member.min_share
         if record.spec.microbatch is not None:  # a micro-batch for each worker, of which the last may be smaller
-            minimum = max(minimum, unit * (len(member.shards) - 1) + 1)
-        capacities.append(
-            Capacity(speed=member.speed, minimum=minimum, maximum=member.max_share, local_samples=member.local_samples)
+            minimum = max(minimum, record.spec.microbatch * (len(member.shards) - 1) + 1)
+        capacity = Capacity(
+            speed=member.speed,
+            minimum=minimum,
+            maximum=member.max_share,
+            local_samples=member.local_samples,
+            needs_share=member.needs_share,
         )
-    previous = [member.stop - member.start for member in record.members]
-    offered = []
-    for member, capacity in zip(record.members, capacities, strict=True):
-        if member.wants_standby and member.local_samples is None:
-            offered.append(replace(capacity, maximum=0))
-        else:
-            offered.append(capacity)
-    shares = divide(batch, offered, unit=unit, previous=previous)
-    if sum(shares) < batch:
-        shares = divide(batch, capacities, unit=unit, previous=previous)
-    ranges = share_ranges(shares)
-    members = []
-    for member, positions in zip(record.members, ranges, strict=True):
-        members.append(member.replace(start=positions.start, stop=positions.stop))
-    return record.replace(members=tuple(members))
+        capacities.append(capacity)
+    return capacities
+
+
+def _best_shares(record: JobRecord) -> list[int]:
+    spec = record.spec
+    assert spec.batch is not None, "otherwise each node loads its own batches"
+    capacities = _capacities(record)
+    if spec.microbatch is not None:
+        return divide(spec.batch, capacities, unit=spec.microbatch)
+    # A script whose batches are even may rely on that, as mixup does. It must not cost a node or a sample, though.
+    unit = spec.share_unit
+    fits_all = all(capacity.maximum is None or capacity.maximum >= unit for capacity in capacities)
+    if spec.batch % unit == 0 and spec.batch >= unit * len(capacities) and fits_all:
+        shares = divide(spec.batch, capacities, unit=unit)
+        if sum(shares) == spec.batch:
+            return shares
+    return divide(spec.batch, capacities)

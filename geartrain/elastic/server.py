@@ -1,4 +1,4 @@
-"""Configures and runs the `nats-server` of an elastic job. It needs no PyTorch."""
+"""Configures and runs the `nats-server` of elastic jobs, which only authenticates and relays. It needs no PyTorch."""
 
 from __future__ import annotations
 
@@ -25,12 +25,13 @@ from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.options import Option
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import lock_folder, make_folder, wrap_write_errors, write_private_file
-from geartrain.elastic.credentials import SERVER_NAME, Credentials, create_credentials
+from geartrain.elastic.credentials import Credentials, create_credentials
 from geartrain.elastic.invite import Invite, split_address
 
 _ALL_INTERFACES = "0.0.0.0"  # nats-server then accepts IPv6 too
-_OLDEST_VERSION = (2, 9)  # the first that republishes the writes to a key-value store
+_OLDEST_VERSION = (2, 9)  # the oldest that we test
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")  # Debian installs it there, outside an ordinary user's PATH
+_USER = "everyone"
 _START_SECONDS = 60
 _STOP_SECONDS = 5
 
@@ -44,8 +45,7 @@ _CONFIG = """\
 # `geartrain serve` writes this file at each start.
 listen: "{listen}"
 tls {{ cert_file: "server.pem", key_file: "server.pem", timeout: 10 }}
-authorization {{ token: "{token}", timeout: 20 }}
-jetstream {{ store_dir: "store" }}
+authorization {{ user: "{user}", password: "{token}", timeout: 20 }}
 max_payload: 1MB
 
 # Tolerate slow links, but drop the connections of a node that has changed its address.
@@ -57,16 +57,16 @@ ping_max: 6
 
 
 def serve(address: str, out: str | os.PathLike[str], *, min_nodes: int = 1) -> JobServer:
-    """Start the server of an elastic job in the background, and write its invite to the file `out/invite`.
+    """Start a server for elastic jobs in the background, and write its invite to the file `out/invite`.
 
-    The server runs until it is stopped, its `with` block ends, or this process ends. The same arguments resume the
-    job with the same invite.
+    The server runs until it is stopped, its `with` block ends, or this process ends. It keeps nothing of a job, so
+    it can serve one after the other. The same arguments start it again with the same invite.
 
     Args:
         address: `HOST:PORT` at which the nodes reach this machine. If HOST is `localhost` or the IP address of one
             of its interfaces, the server listens only there, and otherwise on all. Port 0 picks a free port.
-        out: A local folder for the credentials and the job's record.
-        min_nodes: Training waits while the job has fewer nodes.
+        out: A local folder for the credentials.
+        min_nodes: The main node waits while its job has fewer nodes, instead of training with those that it has.
 
     Raises:
         ConfigurationError: If `nats-server` is missing or too old, or the address or the folder cannot be used.
@@ -81,7 +81,7 @@ def serve(address: str, out: str | os.PathLike[str], *, min_nodes: int = 1) -> J
 
 
 class JobServer:
-    """The `nats-server` process of one job. Create it with `serve`.
+    """A `nats-server` process. Create it with `serve`.
 
     Attributes:
         invite: The secret that admits a node.
@@ -89,7 +89,6 @@ class JobServer:
         listen_address: The `HOST:PORT` on which the server listens.
         is_resumed: Whether the folder already had credentials at the last start.
         has_new_invite: Whether that start changed the invite.
-        store_path: The folder in which NATS keeps the job's record.
         log_path: The output of `nats-server` since the last start.
         pid: Its process ID.
     """
@@ -109,7 +108,6 @@ class JobServer:
         self._private_folder = folder / "nats"
         self._cleanup = ExitStack()
         self.invite_path = folder / "invite"
-        self.store_path = self._private_folder / "store"
         self.log_path = self._private_folder / "server.log"
 
     def start(self) -> None:
@@ -123,11 +121,11 @@ class JobServer:
             previous_invite = self._read_invite()
             port = self._port
             if port == 0 and previous_invite is not None:
-                _, port = split_address(previous_invite.servers[0])
+                _, port = split_address(previous_invite.address)
             port = _available_port(interface, port)
             self.listen_address = f"{interface}:{port}"
 
-            config = _CONFIG.format(listen=self.listen_address, token=credentials.token)
+            config = _CONFIG.format(listen=self.listen_address, user=_USER, token=credentials.token)
             write_private_file(self._private_folder / "server.conf", config)
             write_private_file(self._private_folder / "server.pem", credentials.certificate + credentials.private_key)
             command = [program, "-c", "server.conf"]
@@ -137,11 +135,10 @@ class JobServer:
 
             # The invite comes last, so that a script can wait for its file.
             self.invite = Invite(
-                servers=(f"{self._host}:{port}",),
-                job="job",
+                address=f"{self._host}:{port}",
                 ca=credentials.certificate,
+                user=_USER,
                 token=credentials.token,
-                server_name=SERVER_NAME,
                 min_nodes=self._min_nodes,
             )
             self.has_new_invite = self.invite != previous_invite
@@ -160,7 +157,7 @@ class JobServer:
         host, port = split_address(self.listen_address)
         if host == _ALL_INTERFACES:
             host = "127.0.0.1"
-        return replace(self.invite, servers=(f"{host}:{port}",))
+        return replace(self.invite, address=f"{host}:{port}")
 
     def wait(self) -> NoReturn:
         """Block for as long as the server runs. Raises `RunError` if it ends."""
@@ -171,7 +168,7 @@ class JobServer:
         raise self._failure(f"exited with code {code}")
 
     def stop(self) -> None:
-        """Stop the server. The job's nodes wait for it to return."""
+        """Stop the server. A main node trains alone until it returns."""
         self._cleanup.close()
         atexit.unregister(self.stop)
 
@@ -270,7 +267,7 @@ def _available_port(interface: str, port: int) -> int:
     except OSError as error:
         advice = "choose a port above 1023"
         if error.errno == errno.EADDRINUSE:
-            advice = "choose another port; each job needs its own, and a system service of NATS takes 4222"
+            advice = "choose another port; each server needs its own, and a system service of NATS takes 4222"
         raise ConfigurationError(f"cannot listen on port {port}: {error.strerror}\n  {advice}") from None
 
 

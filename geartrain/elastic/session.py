@@ -6,102 +6,110 @@ whole. Every worker has its own connection for tensors.
 
 from __future__ import annotations
 
-import logging
 import math
 import secrets
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from functools import partial
-from typing import Any, Literal, TypeVar
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, closing, nullcontext
+from typing import Any, Literal
 
 from geartrain.common.devices import device_name
 from geartrain.common.errors import ConfigurationError, GeartrainError, NodeRefusedError, PreemptedError, RunError
-from geartrain.common.job_record import JobRecord, JobSpec, Member, Message
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, StandbyReason
 from geartrain.common.progress import note_progress
-from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.membership import Members
 from geartrain.elastic.catch_up import StateRoute, StateTransfers
+from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.group import ElasticGroup
+from geartrain.elastic.job_log import JobLog
 from geartrain.elastic.monitor import NodeMonitor, WatchedExchange
-from geartrain.elastic.presence import BatchProposal, MeasuringPlan, Peers, worker_address
+from geartrain.elastic.participant import Participant
+from geartrain.elastic.presence import Activity, worker_address
 from geartrain.elastic.protocol import (
+    QUIET_SECONDS,
     CommitAction,
     JobLostError,
-    Participant,
     RoundAction,
+    RoundProtocol,
     StepAction,
     random_id,
 )
-from geartrain.elastic.rendezvous import JobRendezvous
-from geartrain.elastic.transport import JobTransport
+from geartrain.elastic.transport import JobTransport, Role
 from geartrain.elastic.workers import NodeWorkers, WorkerHeartbeats
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-
-logger = logging.getLogger(__name__)
 
 LEAVE_SECONDS = 3.0
 """How long a node that was told to leave still tries to complete its round."""
 
 POLL_SECONDS = 0.05
-_QUIET_SECONDS = 3.0  # shorter waits are not logged
-_MAX_WRITE_SECONDS = 3.0
-_Measured = TypeVar("_Measured")
+
+_SAVED_FIELDS = ("samples", "dropped_samples", "local_positions")
 
 
 class NodeDecision(Message):
-    """What the first worker tells the others. `record`, `is_exact` and `is_evicted` describe the node's state."""
+    """What the first worker tells the others.
 
-    action: StepAction | RoundAction | CommitAction | Literal["found", "measure", "leave", "refused"]
+    Attributes:
+        record: See `RoundProtocol.record`.
+        failure: Why the node leaves, or is refused.
+        job_step: The job's step at the end of a standby.
+    """
+
+    action: StepAction | RoundAction | CommitAction | Literal["found", "leave", "refused"]
     record: JobRecord | None = None
-    is_exact: bool = True
-    is_evicted: bool = False
     failure: str | None = None
     uploads: tuple[StateRoute, ...] = ()
     download: StateRoute | None = None
     job: JobSpec | None = None
-    plan: MeasuringPlan | None = None
-    proposal: BatchProposal | None = None
+    standby_reason: StandbyReason | None = None
+    job_step: int = 0
 
 
 class NodeSession(ElasticNode):
     """The part of `JobNode` that needs no training loop. All workers of the node create it at the same point.
 
+    After `close`, it can take part in another job, with a new ID.
+
     Args:
-        connect: Returns a new transport with the given address.
-        timeout: Seconds after which a node without progress falls silent, and one that cannot reach the job leaves.
-        min_nodes: Training waits while the job has fewer nodes.
-        server_id: See `JobRecord`.
+        connect: Returns a new transport with the given address and role.
+        timeout: Seconds after which a node without progress falls silent, and one without a main node leaves.
+        min_nodes: The main node waits while the job has fewer nodes.
     """
 
     def __init__(
         self,
         ctx: Context,
         recorder: RankLogRecorder,
-        connect: Callable[[str], JobTransport],
+        connect: Callable[[str, Role], JobTransport],
         *,
+        is_main: bool,
         timeout: float,
         min_nodes: int = 1,
-        server_id: str = "",
     ) -> None:
+        self.is_main = is_main
         self._ctx = ctx
         self._recorder = recorder
         self._create_transport = connect
         self._timeout = timeout
         self._min_nodes = min_nodes
-        self._server_id = server_id
         self._workers = NodeWorkers(ctx)
-        self.seed = self._workers.share(secrets.randbits(31))[0]
+        shared = self._workers.share([secrets.randbits(31), random_id(), is_main])
+        self.seed, self._launch_id, _ = shared[0]
+        if any(worker_is_main != is_main for _, _, worker_is_main in shared):
+            raise ConfigurationError("only some workers of this launch are the main node; give all the same setting")
+        self.id = self._launch_id
+        self._num_connections = 0
         self._is_connected = False
-        self._participant: Participant | None = None  # only on the first worker
+        self._protocol: RoundProtocol | None = None  # only on the first worker, like the log
+        self._log: JobLog | None = None
         self._shard = 0
-        self._saved: Mapping[str, Any] | None = None
-        self._previous_job: str | None = None
+        self._saved: Mapping[str, Any] = {}
         self._leave_time = math.inf
+        self._leave_failure: str | None = None
         self._reset()
 
     def _reset(self) -> None:
@@ -111,135 +119,94 @@ class NodeSession(ElasticNode):
         self.final_step = None
         self.rounds_by_num_nodes = Counter()
         self._has_joined = False
-        self._is_exact = True
-        self._is_evicted = False
-        self._logged_members: list[str] = []
-        self._logged_event = 0
+        self._has_dismissed_others = False
 
     def _connect(self) -> None:
         if self._is_connected:
             return
-        self.id = self._workers.share(random_id())[0]
-        self._transport = self._create_transport(worker_address(self.id, self._workers.rank))
-        device = device_name(self._ctx.device)
-        node = Member(id=self.id, name=socket.gethostname(), device=device, shards=(0,) * self._ctx.num_workers)
-        self._peers = Peers(self._transport, node, sends_heartbeats=self._workers.rank == 0)
-        self._catch_up = StateTransfers(self._transport, self._peers, self._workers)
+        self.id = self._launch_id if self._num_connections == 0 else f"{self._launch_id}x{self._num_connections}"
+        self._num_connections += 1
+        role: Role = "main" if self.is_main else "node"
+        rank = self._workers.rank
+        self._transport = self._create_transport(worker_address(self.id, rank), role if rank == 0 else "worker")
+        self._catch_up = StateTransfers(self._transport, self._workers)
+        if rank == 0 and not self.is_main:
+            self._use_protocol(Participant(self._transport, self._own_member(), timeout=self._timeout))
         heartbeats = WorkerHeartbeats(self._ctx, self.id)
-        self._monitor = NodeMonitor(self._transport, self._peers, heartbeats, self._recorder, self._timeout)
+        self._monitor = NodeMonitor(self._transport, heartbeats, self._recorder, self._timeout, self._on_check)
         self._is_connected = True
 
-    def _disconnect(self) -> None:
-        if self._is_connected:
-            self._is_connected = False
-            self._catch_up.stop()
-            self._monitor.close()
-            self._transport.close()
+    def _own_member(self) -> Member:
+        device = device_name(self._ctx.device)
+        return Member(id=self.id, name=socket.gethostname(), device=device, shards=(0,) * self._ctx.num_workers)
+
+    def _use_protocol(self, protocol: RoundProtocol) -> None:
+        self._log = JobLog(protocol)
+        self._protocol = protocol
+
+    def _on_check(self, activity: Activity, is_healthy: bool) -> None:
+        if self._protocol is not None and self._log is not None:
+            self._protocol.is_healthy = is_healthy
+            self._protocol.tick(activity)
+            self._log.update()
 
     @property
-    def _protocol(self) -> Participant:
-        assert self._participant is not None, "only the first worker polls, and only after `begin`"
-        return self._participant
+    def _rounds(self) -> RoundProtocol:
+        assert self._protocol is not None, "only the first worker polls"
+        return self._protocol
 
-    # --- before training ----------------------------------------------------------------------------------------------
+    @property
+    def _participant(self) -> Participant:
+        assert isinstance(self._protocol, Participant), "this is the first worker of another node than the main one"
+        return self._protocol
 
-    def agree_on_batch(self, batch: int, loader_batch: int) -> tuple[int, int]:
-        rendezvous = self._create_rendezvous()
-        own = BatchProposal(time=time.time(), batch=batch, loader_batch=loader_batch)
+    def waiting_nodes(self) -> list[str]:
+        """Return the IDs of the nodes that ask to join. Only the first worker of the main node knows them."""
+        if not isinstance(self._protocol, Coordinator):
+            return []
+        return [presence.node.id for presence in self._protocol.waiting_nodes()]
 
-        def poll() -> NodeDecision:
-            proposal = rendezvous.poll_batch(own)
-            return NodeDecision(action="wait" if proposal is None else "found", proposal=proposal)
-
-        agreed = self._decide(poll).proposal
-        assert agreed is not None, "a node that has not joined raises instead of leaving"
-        return agreed.batch, agreed.loader_batch
-
-    def find_job(self) -> JobSpec | None:
-        rendezvous = self._create_rendezvous()
-
-        def poll() -> NodeDecision:
-            can_read_store = self._transport.read() is not None
-            rendezvous.poll_job()
-            if rendezvous.job is not None:
-                return NodeDecision(action="found", job=rendezvous.job.spec)
-            return NodeDecision(action="found" if can_read_store else "wait")
-
-        return self._decide(poll).job
-
-    def announce_timing(self) -> None:
-        self._connect()
-        self._peers.announce(is_choosing=True, is_timing=True)
-
-    def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
-        rendezvous = self._create_rendezvous()
-        try:
-            while True:
-                decision = self._decide(partial(self._poll_rendezvous, rendezvous))
-                if decision.job is not None:
-                    return decision.job.strategy
-                plan = decision.plan
-                assert plan is not None, "a node that has not joined raises instead of leaving"
-                exchange, members = self._open_exchange(plan.id, plan.nodes, partial(rendezvous.reason_to_abort, plan))
-                results = []
-                try:
-                    results.append(measure(members))
-                except RuntimeError:
-                    if not exchange.group.is_aborted_externally:
-                        raise
-                has_measured = all(self._workers.share(bool(results)))
-                self._close_exchange(exchange)
-                if has_measured:
-                    return results[0]
-        finally:
-            self._disconnect()  # the training may run in other processes
-
-    def _create_rendezvous(self) -> JobRendezvous:
+    def wait_for_job(self) -> JobSpec:
+        assert not self.is_main, "the main node defines the job"
         if not self._is_connected:
             self._reset()
         self._connect()
-        return JobRendezvous(
-            self._transport,
-            self._peers,
-            timeout=self._timeout,
-            min_nodes=self._min_nodes,
-            previous_job=self._previous_job,
-        )
 
-    def _poll_rendezvous(self, rendezvous: JobRendezvous) -> NodeDecision:
-        self._peers.announce(is_choosing=True, is_timing=False)
-        if not rendezvous.poll_job():
-            return NodeDecision(action="wait")
-        if rendezvous.job is not None:
-            return NodeDecision(action="found", job=rendezvous.job.spec)
-        plan = rendezvous.poll_plan()
-        return NodeDecision(action="wait" if plan is None else "measure", plan=plan)
+        def poll() -> NodeDecision:
+            job = self._participant.poll_job()
+            return NodeDecision(action="wait" if job is None else "found", job=job)
+
+        job = self._decide(poll, is_in_round=False).job
+        assert job is not None, "a node that has not joined raises instead of leaving"
+        return job
+
+    def busy(self) -> AbstractContextManager[None]:
+        return self._monitor.busy() if self._is_connected else nullcontext()
 
     # --- exchanges ----------------------------------------------------------------------------------------------------
 
-    def _open_exchange(
-        self, name: str, nodes: Sequence[Member], check: Callable[[], str | None]
-    ) -> tuple[WatchedExchange, Members]:
-        """Create the group of the workers that hold this one's shard. The first worker uses `check` to abort it."""
+    def _open_exchange(self, name: str, record: JobRecord) -> tuple[WatchedExchange, Members]:
+        """Create the group of the members' workers that hold this one's shard."""
         addresses = []
         positions = []
-        for position, node in enumerate(nodes):
+        for position, node in enumerate(record.members):
             for rank, shard in enumerate(node.shards):
                 if shard == self._shard:
                     addresses.append(worker_address(node.id, rank))
                     positions.append(position)
+        num_nodes = len(record.members)
+        protocol = self._protocol
 
         def reason_to_abort() -> str | None:
-            if len(nodes) > 1 and time.monotonic() > self._leave_time + LEAVE_SECONDS:
+            is_overdue = num_nodes > 1 and time.monotonic() > self._leave_time + LEAVE_SECONDS
+            if is_overdue or self._leave_failure is not None:
                 return "this node is leaving"
-            return check() if self._workers.rank == 0 else None
+            return None if protocol is None else protocol.reason_to_abort(record)
 
         group = ElasticGroup(self._transport.channel(name, addresses, positions), self._recorder)
-        node_ids = frozenset(node.id for node in nodes)
-        exchange = WatchedExchange(name=name, group=group, node_ids=node_ids, reason_to_abort=reason_to_abort)
+        exchange = WatchedExchange(name=name, group=group, num_nodes=num_nodes, reason_to_abort=reason_to_abort)
         self._monitor.exchange = exchange
-        names = tuple(node.name for node in nodes)
-        return exchange, Members(group=group, nodes=tuple(positions), node_names=names, mixes_devices=True)
+        return exchange, Members(group=group, nodes=tuple(positions), mixes_devices=True)
 
     def _close_exchange(self, exchange: WatchedExchange) -> None:
         if self._monitor.exchange is exchange:
@@ -254,36 +221,44 @@ class NodeSession(ElasticNode):
         Args:
             is_in_round: Whether to keep waiting for a moment once the node has been told to leave.
         """
-        begin = time.monotonic()
         grace_seconds = LEAVE_SECONDS if is_in_round else 0.0
-        logged_waits: set[str] = set()
         with self._recorder.record_blocked_time("other nodes"):
             while True:
                 note_progress()
                 is_leaving = time.monotonic() >= self._leave_time + grace_seconds
-                decision, is_leaving = self._share_decision(poll, is_leaving)
+                decision, is_leaving, failure = self._share_decision(poll, is_leaving)
                 if is_leaving and decision.action not in ("apply", "end"):
-                    decision = decision.replace(action="leave", failure=None)
+                    if self.is_main and is_in_round and failure is None:
+                        decision = self._dismiss_others(decision)
+                    else:
+                        decision = decision.replace(action="leave", failure=failure)
                 if decision.action != "wait":
                     break
                 if self._workers.rank == 0:
-                    if time.monotonic() - begin > _QUIET_SECONDS:
-                        self._log_wait(logged_waits)
                     self._transport.wait(POLL_SECONDS)
 
         self.record = decision.record or self.record
-        self._is_exact = decision.is_exact
-        self._is_evicted = decision.is_evicted
-        if decision.action in ("train", "exchange") and self._workers.rank == 0:
-            self._log_changes()
+        if decision.action in ("train", "exchange") and self._log is not None and self.record is not None:
+            self._log.show_members(self.record)
         if decision.action in ("leave", "refused"):
             self._leave_job(decision.failure)
             if not self._has_joined:
                 raise _joining_error(decision)
         return decision
 
-    def _share_decision(self, poll: Callable[[], NodeDecision], is_leaving: bool) -> tuple[NodeDecision, bool]:
-        """Return the first worker's decision, and whether any worker is leaving."""
+    def _dismiss_others(self, decision: NodeDecision) -> NodeDecision:
+        """The main node must end with a committed state, so it completes its round alone instead of dropping out."""
+        if self._has_dismissed_others:
+            return decision
+        self._has_dismissed_others = True
+        if self._protocol is not None:
+            self._protocol.leave()
+        return decision.replace(action="wait")
+
+    def _share_decision(
+        self, poll: Callable[[], NodeDecision], is_leaving: bool
+    ) -> tuple[NodeDecision, bool, str | None]:
+        """Return the first worker's decision, whether any worker is leaving, and the failure of any."""
         decision = NodeDecision(action="wait")
         if self._workers.rank == 0:
             try:
@@ -291,68 +266,31 @@ class NodeSession(ElasticNode):
             except ConfigurationError as error:
                 decision = NodeDecision(action="refused", failure=str(error))
             except (JobLostError, RunError) as error:
-                decision = NodeDecision(action="leave", failure=f"{error}{self._connection_error()}")
-        if self._participant is not None:
-            own = self._peers.own
-            record = self._participant.record
-            decision = decision.replace(record=record, is_exact=own.is_exact, is_evicted=own.is_evicted)
-        if self._ctx.num_workers == 1:
-            return decision, is_leaving
-        shared = self._workers.share([decision.encode().decode(), is_leaving])
-        return NodeDecision.model_validate_json(shared[0][0]), any(leaves for _, leaves in shared)
-
-    def _connection_error(self) -> str:
-        return f" ({self._transport.error})" if self._transport.error else ""
-
-    def _log_wait(self, logged: set[str]) -> None:
-        """Say what this node is waiting for, unless that is only its own round, or is already in `logged`."""
-        what = "the server" if self._transport.error else self._participant and self._participant.waiting_for
-        if what and what not in logged:
-            logged.add(what)
-            logger.warning("Waiting up to %g s for %s%s", self._timeout, what, self._connection_error())
-        elif not what and self._peers.own.is_waiting and "round" not in logged:
-            logged.add("round")
-            logger.warning("Waiting for the job's current round to end")
-
-    def _log_changes(self) -> None:
-        """Log new events and members. As warnings, because nothing else shows that a node trains without the others."""
-        record = self.record
-        assert record is not None, "this node is a member"
-        for event in record.events:
-            is_new_rollback = event.kind == "rolled back" and event not in self._protocol.earlier_events
-            concerns_node = bool(self._logged_members) or event.node_id == self.id or is_new_rollback
-            if event.number > self._logged_event and event.kind != "joined" and concerns_node:
-                logger.warning("Node %s", event)
-        self._logged_event = max((event.number for event in record.events), default=0)
-        members = [member.id for member in record.members]
-        if members != self._logged_members:
-            names = ", ".join(member.name for member in record.members)
-            own = record.member(self.id)
-            if own is not None and len(members) > 1:
-                names += f" (this is {own.name})"
-            count = expand_plural_markers(f"{len(members)} node(s)")  # a script may have its own log handler
-            # The first step of the open round, because nodes notice the change at different steps of it.
-            logger.warning("Step %d has %s: %s", record.step + 1, count, names)
-        self._logged_members = members
+                decision = NodeDecision(action="leave", failure=str(error))
+            if decision.action != "wait" or is_leaving:
+                decision = decision.replace(record=self._rounds.record)
+        failure = self._leave_failure
+        if self._ctx.num_workers > 1:
+            shared = self._workers.share([decision.encode().decode(), is_leaving, failure])
+            decision = NodeDecision.model_validate_json(shared[0][0])
+            is_leaving = any(leaves for _, leaves, _ in shared)
+            failure = next((text for _, _, text in shared if text is not None), None)
+        return decision, is_leaving or failure is not None, failure
 
     # --- checkpoints and leaving --------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         if self.record is None:
-            return dict(self._saved or {})
-        if self._participant is not None:
-            self._write_briefly(self._participant.poll_checkpoint)
-        return {
-            "record": self.record.encode().decode(),
-            "is_exact": self._is_exact,
-            "is_evicted": self._is_evicted,
-            "node_id": self.id,
-        }
+            return dict(self._saved)
+        if isinstance(self._protocol, Coordinator):
+            self._protocol.note_checkpoint()
+        return self.record.model_dump(include=set(_SAVED_FIELDS))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._saved = state
+        self._saved = {name: state[name] for name in _SAVED_FIELDS if name in state}
 
-    def leave(self) -> None:
+    def leave(self, failure: str | None = None) -> None:
+        self._leave_failure = self._leave_failure or failure
         self._leave_time = min(self._leave_time, time.monotonic())
 
     def _leave_job(self, failure: str | None) -> None:
@@ -360,29 +298,39 @@ class NodeSession(ElasticNode):
             return
         self.has_left = True
         self.failure = failure
+        if self._protocol is not None:
+            self._protocol.leave(failure)
         if self._monitor.exchange is not None:
             self._monitor.exchange.group.abort("this node has left")
-        self._announce_departure(failure)
 
-    def _announce_departure(self, failure: str | None) -> None:
-        if self._participant is not None and not self._peers.own.has_left:
-            self._write_briefly(partial(self._participant.poll_leave, failure))
-            self._peers.announce(has_left=True)
-
-    def _write_briefly(self, poll: Callable[[], bool]) -> None:
-        """Try a write that must not keep this node from saving or exiting."""
-        deadline = time.monotonic() + _MAX_WRITE_SECONDS
-        with suppress(GeartrainError):
-            while not poll() and time.monotonic() < deadline:
-                self._transport.wait(POLL_SECONDS)
-
-    def close(self) -> None:
-        self._announce_departure("its training has stopped")
-        self._disconnect()
-        self._participant = None
+    def close(self, error: str | None = None) -> None:
+        error = error or self._leave_failure
+        if self._protocol is not None and self._log is not None:
+            self._protocol.leave(error)
+            self._log.update()
+        elif error is not None and not self.is_main and not self.has_left and self.final_step is None:
+            self._report_error(error)
+        if self._is_connected:
+            self._is_connected = False
+            self._catch_up.stop()
+            self._monitor.close()
+            self._transport.close()
+        self._protocol = None
+        self._log = None
         self._shard = 0
-        self._saved = None
+        self._saved = {}
         self._leave_time = math.inf
+        self._leave_failure = None
+
+    def _report_error(self, error: str) -> None:
+        """Tell the main node from a worker that sends no heartbeats, or from one that has not connected yet."""
+        if self._num_connections > 0 and not self._is_connected:
+            return
+        with closing(self._create_transport(f"{self.id}-{random_id()}", "worker")) as transport:
+            Participant(transport, self._own_member(), timeout=self._timeout).leave(error)
+            deadline = time.monotonic() + QUIET_SECONDS
+            while transport.error is not None and time.monotonic() < deadline:
+                transport.wait(POLL_SECONDS)
 
 
 def _joining_error(decision: NodeDecision) -> GeartrainError:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-_MIN_SPEEDUP = 1.03
+MIN_SPEEDUP = 1.1
 """Shares change only for this predicted gain, since a new batch size restarts prefetching and may recompile."""
 
 _MIN_MEASURED_STEPS = 5
@@ -33,12 +33,14 @@ class Capacity:
         minimum: The smallest useful share, such as one sample for each of the member's workers.
         maximum: The largest share, or None if the member can accumulate gradients.
         local_samples: The size of the member's own dataset, if the data is local to each member.
+        needs_share: Whether it gets its minimum however slow it is.
     """
 
     speed: float | None = None
     minimum: int = 1
     maximum: int | None = None
     local_samples: int | None = None
+    needs_share: bool = False
 
 
 def divide(
@@ -55,7 +57,7 @@ def divide(
     datasets instead of by speed. The shares add up to `batch`, unless the members' maxima do not allow that.
 
     Args:
-        capacities: The members, in order of seniority, which breaks ties.
+        capacities: The members, of which the earlier ones win ties.
         unit: Shares are multiples of this, for a loss that couples the samples of a micro-batch. If it does not
             divide `batch`, the last share ends with a smaller micro-batch.
         previous: The current shares of the same members. They are kept unless new ones are clearly faster.
@@ -78,11 +80,21 @@ def divide(
         shares = _divide_with_standby(batch, capacities, speeds, unit)
     else:
         shares = _divide_among_all(batch, capacities, speeds, unit)
-    if previous is None or sum(previous) != sum(shares) or not _can_keep(previous, capacities):
-        return shares
-    if _step_seconds(previous, speeds) > _MIN_SPEEDUP * _step_seconds(shares, speeds):
+    if previous is None or predicted_speedup(previous, shares, capacities) >= MIN_SPEEDUP:
         return shares
     return list(previous)
+
+
+def predicted_speedup(previous: Sequence[int], shares: Sequence[int], capacities: Sequence[Capacity]) -> float:
+    """Return how many times as fast a step is with `shares`. It is infinite if the `previous` ones are not valid."""
+    if sum(previous) != sum(shares) or not _can_keep(previous, capacities):
+        return math.inf
+    if list(previous) == list(shares):
+        return 1.0
+    if all(capacity.local_samples for capacity in capacities):  # their speeds do not matter
+        return math.inf
+    speeds = _estimated_speeds(capacities)
+    return _step_seconds(previous, speeds) / _step_seconds(shares, speeds)
 
 
 def _estimated_speeds(capacities: Sequence[Capacity]) -> list[float]:
@@ -94,12 +106,15 @@ def _estimated_speeds(capacities: Sequence[Capacity]) -> list[float]:
 def _divide_with_standby(batch: int, capacities: Sequence[Capacity], speeds: Sequence[float], unit: int) -> list[int]:
     num_units = math.ceil(batch / unit)
     limits = _unit_limits(num_units, capacities, unit)
+    reserved = [math.ceil(capacity.minimum / unit) if capacity.needs_share else 0 for capacity in capacities]
+    free_units = max(0, num_units - sum(reserved))
     while True:
         total_speed = sum(speed for speed, limit in zip(speeds, limits, strict=True) if limit)
         counts = [0] * len(capacities)
         for member, limit in enumerate(limits):
             if limit:
-                counts[member] = min(limit, int(num_units * speeds[member] / total_speed))
+                proportional = int(free_units * speeds[member] / total_speed)
+                counts[member] = min(limit, max(reserved[member], proportional))
         _add_remaining_units(counts, num_units, speeds, limits)
         shares = _to_samples(counts, batch, unit)
 
@@ -166,7 +181,7 @@ def _can_keep(shares: Sequence[int], capacities: Sequence[Capacity]) -> bool:
     for share, capacity in zip(shares, capacities, strict=True):
         if share == 0 and capacity.speed is None:  # a new member needs samples to be measured
             return False
-        if 0 < share < capacity.minimum:
+        if share < capacity.minimum and (share > 0 or capacity.needs_share):
             return False
         if capacity.maximum is not None and share > capacity.maximum:
             return False

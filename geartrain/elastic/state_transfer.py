@@ -47,6 +47,7 @@ def send_state(channel: Channel, peers: Sequence[int], state: Mapping[str, Any])
         tensor = local_tensor(value)
         checksum = tensor_checksum(tensor)
         tensors[checksum] = tensor
+        channel.note_work()
         return {"$tensor": [checksum, str(tensor.dtype), list(tensor.shape)]}
 
     structure = _dump_state(state, describe)
@@ -67,7 +68,10 @@ def receive_state(channel: Channel, peer: int, known: Iterable[Tensor]) -> dict[
         known: Tensors that may be part of the state, and are then copied instead of sent.
     """
     structure = _receive_text(channel, peer)
-    tensors = {tensor_checksum(tensor): tensor for tensor in map(local_tensor, known)}
+    tensors = {}
+    for tensor in map(local_tensor, known):
+        tensors[tensor_checksum(tensor)] = tensor
+        channel.note_work()
     missing: dict[str, tuple[torch.dtype, list[int]]] = {}
 
     def note_if_missing(entry: list[Any]) -> None:

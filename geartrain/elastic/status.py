@@ -10,18 +10,18 @@ from typing import Any, Literal
 
 from rich.table import Table
 
-from geartrain.common.job_record import Event, JobRecord, Member
+from geartrain.common.job_record import Event, JobPhase, JobRecord, Member
 from geartrain.common.number_format import format_metric, format_throughput
 from geartrain.common.result import DisplayItem, Paragraph, as_text
 from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters
-from geartrain.elastic.presence import Presence
+from geartrain.elastic.presence import NodeState, Presence
 
-JobPhase = Literal["not started", "training", "waiting for nodes", "stopped", "failed", "finished"]
+JobState = Literal["not started", "training", "waiting for nodes", "stopped", "failed", "finished"]
 NodePhase = Literal[
-    "training", "standby", "paused", "joining", "downloading", "finished", "disconnected", "left", "evicted"
+    "training", "late", "standby", "paused", "joining", "downloading", "finished", "disconnected", "left", "evicted"
 ]
 
-_DEPARTURES: dict[str, NodePhase] = {"failed": "disconnected", "left": "left", "evicted": "evicted"}
+_DEPARTURES: dict[str, NodePhase] = {"failed": "disconnected", "late": "late", "left": "left", "evicted": "evicted"}
 _GAP = "   "
 _SHOWN_EVENTS = 3
 _OVERDUE_SECONDS = 60
@@ -52,18 +52,19 @@ class JobStatus:
     """A snapshot of an elastic job. Printing it gives the text of `geartrain status`. Unknown values are None.
 
     Attributes:
-        state: A job is "stopped" if it is unfinished and no node is connected.
+        state: A job is "stopped" if its main node has left or fallen silent before the end.
+        job_id: Identifies one start of the main node, which is the first of `nodes`.
         step, steps: The committed steps, and the length of the job.
         epoch, epochs: The same in epochs.
         loss: The mean training loss of the last round, over all nodes.
         throughput: Recent samples per second, over all nodes.
         speedup: That, divided by the speed at which `fastest_node` computes in this job.
-        checkpoint_step: The step of the newest checkpoint on any node.
+        checkpoint_step: The step of the main node's newest checkpoint.
         dropped_samples: The samples that were lost with failed nodes.
         events: Recent changes, oldest first.
     """
 
-    state: JobPhase
+    state: JobState
     job_id: str | None = None
     name: str = "job"
     strategy: str | None = None
@@ -116,11 +117,11 @@ class JobStatus:
 
     def _describe_state(self) -> str:
         if self.state == "finished":
-            return f"The job finished after step {self.step}. Stop the server once all nodes have exited."
+            return f"The job finished after step {self.step}."
         if self.state == "failed":
             return f"The job failed after step {self.step}: {self.failure}"
         if self.state == "stopped":
-            return f"The job stopped after step {self.step}, because no node is connected."
+            return f"The job stopped after step {self.step}, because its main node is gone."
         return f"The job is {self.state}."
 
     def __repr__(self) -> str:
@@ -128,7 +129,7 @@ class JobStatus:
 
     def _headline(self) -> str:
         if self.state == "not started":
-            return "The server is running, and no node has started the job yet."
+            return "The server is running, and no main node is connected."
         parts = [self.name]
         if self.state != "training":
             parts.append(self.state)
@@ -163,26 +164,26 @@ class JobStatus:
         return ", ".join(parts)
 
 
-def summarize_job(record: JobRecord | None, alive: Mapping[str, Presence], min_nodes: int, now: float) -> JobStatus:
+def summarize_job(
+    record: JobRecord | None, alive: Mapping[str, Presence], now: float, *, is_main_running: bool = True
+) -> JobStatus:
     """Return the status of a job at the Unix time `now`.
 
-    Only nodes update the record, so it still lists the last ones after they have died. `alive`, the presence of each
-    node that sends heartbeats by its ID, tells which are there.
+    Args:
+        record: The last one that a main node has sent.
+        alive: The presence of each other node that sends heartbeats, by its ID.
     """
     if record is None:
-        return JobStatus(state="not started", nodes=tuple(_newcomer_status(node) for node in alive.values()))
+        return JobStatus(state="not started", nodes=tuple(_newcomer_status(node, None) for node in alive.values()))
     spec = record.spec
-    phase = _job_phase(record, alive, min_nodes)
-    nodes = [_member_status(record, phase, member, alive.get(member.id)) for member in record.members]
-    if record.is_finished:  # any other node outside the record is about to exit
-        others = [_member_status(record, phase, node, None) for node in record.finished_nodes]
-    else:
-        others = [_newcomer_status(node) for node_id, node in alive.items() if record.member(node_id) is None]
+    phase = _job_state(record, is_main_running)
+    nodes = [_member_status(record, phase, member, alive) for member in record.members]
+    others = [_newcomer_status(node, record) for node_id, node in alive.items() if record.member(node_id) is None]
     nodes += others
-    nodes += _departed_nodes(record, {node.name for node in others}, now)
+    nodes += _departed_nodes(record, {node.name for node in others}, alive, now)
     status = JobStatus(
         state=phase,
-        job_id=record.job_id,
+        job_id=record.main_id,
         name=spec.name or "job",
         strategy=spec.strategy,
         step=record.step,
@@ -203,18 +204,14 @@ def summarize_job(record: JobRecord | None, alive: Mapping[str, Presence], min_n
     return status
 
 
-def _job_phase(record: JobRecord, alive: Mapping[str, Presence], min_nodes: int) -> JobPhase:
+def _job_state(record: JobRecord, is_main_running: bool) -> JobState:
     if record.failure is not None:
         return "failed"
     if record.is_finished:
         return "finished"
-    if not alive:
+    if not is_main_running:
         return "stopped"
-    num_members = sum(member.id in alive for member in record.members)
-    num_standby = sum(node.is_standby for node in alive.values())
-    if num_members == 0 or num_members + num_standby < min_nodes:
-        return "waiting for nodes"
-    return "training"
+    return "waiting for nodes" if record.phase is JobPhase.WAITING else "training"
 
 
 def _with_pace(status: JobStatus, record: JobRecord) -> JobStatus:
@@ -230,15 +227,18 @@ def _with_pace(status: JobStatus, record: JobRecord) -> JobStatus:
     return status
 
 
-def _member_status(record: JobRecord, phase: JobPhase, member: Member, presence: Presence | None) -> NodeStatus:
+def _member_status(record: JobRecord, phase: JobState, member: Member, alive: Mapping[str, Presence]) -> NodeStatus:
     node = NodeStatus(name=member.name, device=member.device, state="training", speed=member.speed)
     if phase == "finished":
         return replace(node, state="finished")
-    if presence is None:
+    is_connected = phase not in ("stopped", "failed") if member is record.main else member.id in alive
+    if not is_connected:
         return replace(node, state="disconnected")
     node = replace(node, share=_share(record, member))
-    if phase != "training" or presence.is_paused:
+    if phase != "training" or record.pause_step is not None:
         return replace(node, state="paused")
+    if member.name in (record.waiting_for or "").split(", "):
+        return replace(node, state="late")
     if record.spec.batch is not None and node.share == 0:
         return replace(node, state="standby")
     if record.throughput and member.speed:
@@ -256,14 +256,17 @@ def _share(record: JobRecord, member: Member) -> float:
     return record.reports[member.id].samples / total
 
 
-def _newcomer_status(presence: Presence) -> NodeStatus:
+def _newcomer_status(presence: Presence, record: JobRecord | None) -> NodeStatus:
     state: NodePhase = "joining" if presence.download is None else "downloading"
-    if presence.is_standby:
-        state = "standby"
+    reason = None if record is None else record.standby.get(presence.node.id)
+    if reason is not None:
+        state = "late" if reason == "late" else "standby"
+    elif presence.state in (NodeState.TRAINING, NodeState.FINISHING):  # it has not noticed that it was left out
+        state = "late"
     return NodeStatus(name=presence.node.name, device=presence.node.device, state=state)
 
 
-def _departed_nodes(record: JobRecord, listed: set[str], now: float) -> Iterator[NodeStatus]:
+def _departed_nodes(record: JobRecord, listed: set[str], alive: Mapping[str, Presence], now: float) -> Iterator[NodeStatus]:
     # A node that is started again has a new ID, but the same name.
     departures: dict[str, Event] = {}
     for event in record.events:
@@ -272,7 +275,7 @@ def _departed_nodes(record: JobRecord, listed: set[str], now: float) -> Iterator
         elif event.kind == "joined":
             departures.pop(event.name, None)
     for name, event in departures.items():
-        if name not in listed and record.member(event.node_id) is None:
+        if name not in listed and event.node_id not in alive and record.member(event.node_id) is None:
             absent = max(now - event.time, 0.0)
             yield NodeStatus(name=name, device=event.device, state=_DEPARTURES[event.kind], absent_seconds=absent)
 

@@ -1,4 +1,4 @@
-"""What the round protocol needs from the network: a store for one value, heartbeats, messages and channels.
+"""What the round protocol needs from the network: heartbeats and channels.
 
 Each worker has its own transport. Any thread may call its methods. It reconnects by itself until it is closed, and
 never gives up on a peer: the protocol decides who has failed.
@@ -8,18 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 if TYPE_CHECKING:
     from geartrain.elastic.channel import Channel
 
+Sender = Literal["main", "node"]
+"""The two kinds of heartbeat: the record of a main node, and the presence of another node."""
 
-@dataclass(frozen=True)
-class StoreEntry:
-    """The content of the store. An empty store has no value. Revisions can repeat after the store has lost writes."""
-
-    value: bytes | None
-    revision: int
+Role = Literal["main", "node", "worker", "observer"]
+"""Who uses a transport: the first worker of the main node or of another node, any further worker, or a viewer."""
 
 
 @dataclass(frozen=True)
@@ -35,35 +33,22 @@ class JobTransport(Protocol):
 
     @property
     def error(self) -> str | None:
-        """Why the store cannot be read at the moment, or None."""
+        """Why the server cannot be reached at the moment, or None."""
 
-    def read(self) -> StoreEntry | None:
-        """Return the newest known entry without blocking, or None if it has not been read since the last disconnect."""
-
-    def compare_and_set(self, value: bytes, revision: int) -> bool:
-        """Write `value` if the store is at `revision`. This blocks for a few seconds at most.
-
-        After True, `read` returns this entry or a later one. False means a conflict or no reply, so the write may
-        still have happened.
-        """
+    def check(self) -> None:
+        """Raise a `GeartrainError` if waiting for the server would not help."""
 
     def set_heartbeat(self, payload: Callable[[], bytes | None]) -> None:
-        """Send `payload()` to all peers now, and then twice a second. None skips a heartbeat."""
+        """Send `payload()` now, and then twice a second, without blocking. It may be lost. None skips a heartbeat."""
 
-    def heartbeats(self) -> Mapping[str, PeerHeartbeat]:
-        """Return the last heartbeat from each address."""
+    def heartbeats(self, sender: Sender) -> Mapping[str, PeerHeartbeat]:
+        """Return the last heartbeat from each other address. Only a main node and an observer hear every node."""
 
     def listening_seconds(self) -> float:
         """Return for how long heartbeats could be received without a break. A disconnect or a freeze resets it to 0."""
 
-    def send(self, address: str, payload: bytes) -> None:
-        """Send a small message without blocking. It may be lost."""
-
-    def receive(self) -> list[bytes]:
-        """Return the messages that have arrived since the last call."""
-
     def wait(self, timeout: float) -> None:
-        """Block until an entry or a message has arrived since the last call, or for `timeout` seconds."""
+        """Block until a new heartbeat has arrived since the last call, or for `timeout` seconds."""
 
     def channel(self, name: str, addresses: Sequence[str], nodes: Sequence[int]) -> Channel:
         """Return a channel between `addresses`, without communicating. `nodes` has the node index of each.
@@ -72,5 +57,8 @@ class JobTransport(Protocol):
         aborted. Several channels can be open at once.
         """
 
+    def is_transferring(self) -> bool:
+        """Return whether a transfer has made progress on this worker just now; see `Transfers.is_working`."""
+
     def close(self) -> None:
-        """Stop the heartbeats and disconnect."""
+        """Deliver the last heartbeat, and disconnect."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import threading
@@ -17,6 +18,7 @@ import torch.distributed as dist
 from geartrain.common.job_record import ReplicaSummary, Report
 from geartrain.common.torch_compat import ForwardingGroup
 from geartrain.core.context import Context
+from geartrain.elastic.presence import Activity
 
 _BEAT_SECONDS = 0.2
 _SILENCE_SECONDS = 2.0  # it adds to the time until other nodes give this one up; chosen
@@ -46,7 +48,13 @@ class NodeWorkers:
 def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
     """Return a node's report from those of its workers. A field that describes the whole node is the first worker's."""
     norms = [report.update_norm for report in reports if report.update_norm is not None]
+    sums = defaultdict[str, float](float)
+    for report in reports:
+        for name, value in report.sums.items():
+            sums[name] += value
     return reports[0].replace(
+        sums=dict(sums),
+        has_skipped=any(report.has_skipped for report in reports),
         samples=sum(report.samples for report in reports),
         compute_seconds=max(report.compute_seconds for report in reports),
         loss_sum=sum(report.loss_sum for report in reports),
@@ -87,11 +95,12 @@ def _merge_losses(reports: Sequence[Report]) -> tuple[tuple[int, float, float], 
 
 
 class WorkerHeartbeats:
-    """Tells each worker of a node whether all of them are running, until it is closed. All must create one.
+    """Tells each worker of a node whether all of them are running, and what they do, until it is closed. All must create one.
 
     A frozen worker blocks the others of its node, whose threads would go on assuring other nodes that it is alive.
 
     Attributes:
+        activity: Set this to what this worker is doing.
         is_hanging: Set this to make this worker count as not running.
         aborted_group: The last name that any of the workers has passed to `report_abort`.
     """
@@ -102,7 +111,9 @@ class WorkerHeartbeats:
         self._abort_key = f"geartrain/aborted/{node_id}"
         self._own_abort = ""
         self.aborted_group = ""
+        self.activity = Activity.COMPUTING
         self.is_hanging = False
+        self._other_activities = [Activity.COMPUTING] * (ctx.num_workers - 1)
         self._heard = [time.monotonic()] * ctx.num_workers
         self._closed = threading.Event()
         self._thread = None
@@ -119,6 +130,13 @@ class WorkerHeartbeats:
             return False
         return self._thread is None or time.monotonic() - min(self._heard) < _SILENCE_SECONDS
 
+    def node_activity(self) -> Activity:
+        """Return what the node as a whole is doing. Any thread may call this."""
+        activities = {self.activity, *self._other_activities}
+        if Activity.BUSY in activities:
+            return Activity.BUSY
+        return Activity.WAITING if activities == {Activity.WAITING} else Activity.COMPUTING
+
     def report_abort(self, group_name: str) -> None:
         """Tell the other workers, which may be blocked in its exchange, that a group was aborted."""
         self._own_abort = group_name
@@ -131,8 +149,9 @@ class WorkerHeartbeats:
     def _beat(self, store: Any) -> None:
         with suppress(RuntimeError):  # without its store, the launch is about to end
             for key in self._keys:
-                store.add(key, 0)  # or reading it would block
-            counts = store.multi_get(self._keys)
+                store.compare_set(key, "", f"0 {Activity.COMPUTING}")  # or reading it would block
+            beats = store.multi_get(self._keys)
+            counter = itertools.count(1)
             store.compare_set(self._abort_key, "", "none")
             reported = ""
             while not self._closed.is_set():
@@ -141,10 +160,12 @@ class WorkerHeartbeats:
                     store.set(self._abort_key, reported)
                 self.aborted_group = store.get(self._abort_key).decode()
                 if not self.is_hanging:
-                    store.add(self._keys[self._rank], 1)
-                previous = counts
-                counts = store.multi_get(self._keys)
-                for rank, count in enumerate(counts):
-                    if count != previous[rank]:
+                    store.set(self._keys[self._rank], f"{next(counter)} {self.activity}")
+                previous = beats
+                beats = store.multi_get(self._keys)
+                for rank, beat in enumerate(beats):
+                    if beat != previous[rank]:
                         self._heard[rank] = time.monotonic()
+                others = beats[: self._rank] + beats[self._rank + 1 :]
+                self._other_activities = [Activity(bytes(beat).decode().split()[1]) for beat in others]
                 self._closed.wait(_BEAT_SECONDS)

@@ -81,8 +81,8 @@ def train(config: TrainConfig) -> RunResult:
     """
     if config.join is None and config.engine == "real" and os.environ.get(JOIN_VARIABLE):
         config = replace(config, join=os.environ[JOIN_VARIABLE])
-    if config.join is not None and config.main is False and is_main_by_default():
-        config = replace(config, main=True)
+    if config.join is not None and config.main is None:
+        config = replace(config, main=is_main_by_default())
     options = RunOptions.for_training(config)
     with join_launch(config.timeout, config.engine) as launch, ExitStack() as stack:
         if config.engine != "simulated" and not launch.is_launched:

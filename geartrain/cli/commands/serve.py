@@ -15,6 +15,7 @@ import typer
 import geartrain
 from geartrain.cli.command import CommandSpec
 from geartrain.cli.output import print_text
+from geartrain.common.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from geartrain.elastic.server import JobServer
@@ -39,14 +40,14 @@ def serve(
         str, typer.Option(metavar="HOST:PORT", help="Where the nodes reach this machine.", show_default=False)
     ],
     out: Annotated[
-        str, typer.Option(metavar="DIR", help="A folder for the invite and the job's record.", show_default=False)
+        str, typer.Option(metavar="DIR", help="A folder for the invite and the credentials.", show_default=False)
     ],
-    min_nodes: Annotated[int, typer.Option(metavar="N", help="Training waits while there are fewer nodes.")] = 1,
+    min_nodes: Annotated[int, typer.Option(metavar="N", help="The main node waits while there are fewer nodes.")] = 1,
 ) -> None:
-    """Run the server of an elastic job, and write DIR/invite, the secret with which nodes join.
+    """Run the server of elastic jobs, and write DIR/invite, the secret with which nodes join.
 
-    It needs the program nats-server and one open TCP port, but no GPU. It runs until Ctrl-C or SIGTERM, and the same
-    command resumes the job.
+    It needs the program nats-server and one open TCP port, but no GPU. It relays one job after the other until
+    Ctrl-C or SIGTERM. The same command starts it again with the same invite.
     """
     previous_handler = signal.signal(signal.SIGTERM, _exit_normally)
     try:
@@ -54,7 +55,7 @@ def serve(
             typer.echo(_describe(server))
             try:
                 _print_changes(server)
-            except Exception as error:  # leaving this block would stop the server, and with it all nodes
+            except Exception as error:  # leaving this block would stop the server, and cut off all nodes
                 logger.warning("The server is still running, but no longer reports on the job: %s", error)
             server.wait()
     except _Terminated:
@@ -77,7 +78,10 @@ def _print_changes(server: JobServer) -> None:
     with closing(JobObserver(server.local_invite)) as observer:
         while server.is_running:
             time.sleep(_POLL_SECONDS)
-            current = observer.poll()
+            try:
+                current = observer.poll()
+            except ConfigurationError:  # the main node has another version, but a later one may not
+                continue
             if current is None:
                 continue
             if has_old_events:
@@ -89,9 +93,9 @@ def _print_changes(server: JobServer) -> None:
 
 
 def _describe(server: JobServer) -> str:
-    (address,) = server.invite.servers
+    address = server.invite.address
     invite = shlex.quote(str(server.invite_path))
-    headline = f"Serving {'the same' if server.is_resumed else 'a new'} job at {address}"
+    headline = f"Serving elastic jobs at {address}"
     if server.listen_address != address:
         headline += f" (listening on {server.listen_address})"
     if not server.is_resumed:
@@ -100,7 +104,12 @@ def _describe(server: JobServer) -> str:
         advice = f"The invite has changed. Copy {invite} to each node again."
     else:
         advice = "The invite is unchanged, and running nodes reconnect by themselves."
-    return f"{headline}\n\n{advice}\n\n  geartrain train ... --join {invite}\n  geartrain status {invite}\n"
+    commands = (
+        f"  geartrain train ... --join {invite} --main    # on one node\n"
+        f"  geartrain train ... --join {invite}           # on the others\n"
+        f"  geartrain status {invite}\n"
+    )
+    return f"{headline}\n\n{advice}\n\n{commands}"
 
 
 COMMAND = CommandSpec(

@@ -45,7 +45,6 @@ from geartrain.core.trace.run_files import pretty_json, software_versions, to_js
 from geartrain.elastic.invite import Invite, split_address
 from geartrain.elastic.join import JOIN_VARIABLE
 from geartrain.elastic.loopback_nodes import run_as_nodes
-from geartrain.elastic.observer import status
 from geartrain.elastic.server import find_nats_server, serve
 from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.launch import current_launch, join_launch
@@ -340,8 +339,8 @@ def _first_failure(check_by_rank: list[NodeCheck]) -> NodeCheck:
 def _secrets_of(invite: Invite | None) -> list[str]:
     if invite is None:
         return []
-    hosts = [split_address(address)[0].strip("[]") for address in invite.servers]
-    return [secret for secret in (invite.token, invite.password, *hosts) if secret]
+    host, _ = split_address(invite.address)
+    return [invite.token, host.strip("[]")]
 
 
 def _describe_setup(redact: Callable[[str], str]) -> dict[str, Any]:
@@ -559,16 +558,14 @@ class _LoopbackNode:
     folder: Path
 
     def train_and_resume(self) -> _NodeOutcome:
-        self._train(_RESUME_STEP, "first")
-        return self._train(STEPS, "first")
+        self._train(_RESUME_STEP, "main", is_main=True)
+        return self._train(STEPS, "main", is_main=True)
 
     def train_and_join_again(self) -> _NodeOutcome:
-        self._train(_RESUME_STEP, "second")
-        while status(self.invite).steps != STEPS:  # only the node with a checkpoint can extend the job
-            time.sleep(0.1)
-        return self._train(STEPS, "blank")
+        self._train(_RESUME_STEP, "other", is_main=False)
+        return self._train(STEPS, "blank", is_main=False)
 
-    def _train(self, steps: int, name: str) -> _NodeOutcome:
+    def _train(self, steps: int, name: str, *, is_main: bool) -> _NodeOutcome:
         result = train(
             self.make_task(loss=_loss),
             strategy=self.strategy,
@@ -577,6 +574,7 @@ class _LoopbackNode:
             batch=self.batch,
             device=self.device,
             join=self.invite,
+            main=is_main,
             out=self.folder / name,
             resume=True,
             evaluate=False,

@@ -1,8 +1,9 @@
-"""Keeps Dynamo from tracing our process groups and dispatch modes, which compiled code calls."""
+"""Keeps Dynamo from tracing our process groups and dispatch modes, which compiled code calls, and detects it."""
 
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import CodeType, FunctionType
@@ -12,6 +13,19 @@ import torch
 from torch._C._dynamo import eval_frame
 
 CallableT = TypeVar("CallableT", bound=Callable[..., Any])
+
+# Their frames are on the stack while a forward graph is traced, and while any graph is compiled.
+_COMPILER_MODULES = ("torch._dynamo.convert_frame", "torch._inductor.compile_fx")
+
+
+def is_any_thread_compiling() -> bool:
+    """Return whether `torch.compile` is at work. `torch.compiler.is_compiling` misses a lazily compiled backward."""
+    if _COMPILER_MODULES[0] not in sys.modules:
+        return False
+    for innermost in sys._current_frames().values():
+        if any(frame.f_globals.get("__name__") in _COMPILER_MODULES for frame, _ in traceback.walk_stack(innermost)):
+            return True
+    return False
 
 
 def disable_compile(target: CallableT) -> CallableT:

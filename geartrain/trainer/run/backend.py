@@ -44,7 +44,6 @@ class Resolution:
     Attributes:
         strategy: The strategy with all automatic options resolved.
         active_ranks: The workers that train, in ascending order, or None for all. The others get the final model.
-        standby_steps: For how long this node of an elastic job leaves the work to the others.
         speeds: The speed of each node, to which its share of the batch is proportional. None for an even split.
         measures_speeds: Whether the workers measure those speeds when they start.
         create_adapter: See `Trainer`.
@@ -56,7 +55,6 @@ class Resolution:
 
     strategy: Strategy
     active_ranks: tuple[int, ...] | None = None
-    standby_steps: int = 0
     speeds: tuple[float, ...] | None = None
     measures_speeds: bool = False
     create_adapter: AdapterFactory | None = None

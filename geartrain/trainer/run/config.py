@@ -149,8 +149,8 @@ class TrainingOptions:
         details="`workers` and `out` are then those of this node.",
         metavar="INVITE",
     )
-    main: bool = _option(
-        False,
+    main: bool | None = _option(
+        None,
         "Be the main node of the elastic job, which decides and writes the results. Default: $GEARTRAIN_MAIN.",
         details="A job needs exactly one. It trains alone until others join.",
     )

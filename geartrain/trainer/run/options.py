@@ -204,6 +204,8 @@ class RunOptions(TrainingOptions):
     def _check_join(self, run: BaseRun) -> None:
         if not isinstance(self.join, str | Path):
             raise argument_type_error("join", self.join, "an invite or its path")
+        if self.main is not None and not isinstance(self.main, bool):
+            raise argument_type_error("main", self.main, "True or False")
         if run.engine != "real":
             raise ConfigurationError("{} applies only to {}", Option("join"), Option("engine", "real"))
         if self.epochs is not None and run.task is not None and run.task.local_data:

@@ -94,8 +94,6 @@ def prepare(
     elastic = _elastic_config(task, options)
     resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
     strategy = resolution.strategy
-    if elastic is not None:
-        elastic = replace(elastic, standby_steps=resolution.standby_steps)
     if checkpoints is not None:
         checkpoints = replace(checkpoints, active_ranks=resolution.active_ranks, forecast=resolution.forecast)
     if startup.checkpoint and startup.resumes_own_state and startup.checkpoint.active_ranks != resolution.active_ranks:
@@ -191,7 +189,7 @@ def _elastic_config(task: Task, options: RunOptions) -> ElasticConfig | None:
     return ElasticConfig(
         invite=str(options.join),
         timeout=parse_timeout(options.timeout),
-        is_main=options.main,
+        is_main=bool(options.main),
         micro_batch=options.micro_batch,
         recipe=recipe,
     )

@@ -1,0 +1,541 @@
+"""The main node's side of the round protocol: it chooses the members and their shares, and commits the rounds.
+
+It never needs the server. A node that it does not hear is gone, whichever link has failed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from geartrain.common.errors import NodeRefusedError
+from geartrain.common.job_record import EventKind, JobPhase, JobRecord, JobSpec, Member, Report, StandbyReason
+from geartrain.elastic import rules
+from geartrain.elastic.heartbeat import (
+    DISCOVERY_SECONDS,
+    SILENCE_SECONDS,
+    encode_heartbeat,
+    is_running,
+    own_header,
+    precedence,
+    read_presences,
+    read_records,
+)
+from geartrain.elastic.presence import Activity, NodeState, Presence, RoundStatus
+from geartrain.elastic.protocol import (
+    LONG_WAIT_SECONDS,
+    QUIET_SECONDS,
+    CommitAction,
+    JobLostError,
+    RoundAction,
+    RoundProtocol,
+    StepAction,
+    random_id,
+)
+from geartrain.elastic.review import repair_drift
+from geartrain.elastic.standby import StandbySchedule
+from geartrain.elastic.transport import JobTransport
+
+_MAX_START_SECONDS = 10.0  # for a server that accepts the connection, and then does not answer
+_MAX_FAILED_ROUNDS = 8  # in a row. A node leaves by itself after fewer failures of its own.
+_RECENT_ROUNDS = 32
+_JOINING_STATES = (NodeState.WAITING, NodeState.CATCHING_UP, NodeState.CAUGHT_UP)
+
+
+@dataclass
+class _Wait:
+    """The main node's wait for one round or pause.
+
+    Attributes:
+        seconds: For how long it has been blocked.
+        late_seconds: The part of that since any of the nodes was last busy.
+    """
+
+    seconds: float = 0.0
+    late_seconds: float = 0.0
+
+
+class Coordinator(RoundProtocol):
+    """See `RoundProtocol`.
+
+    Args:
+        step: The steps that the loop has already completed.
+        origin: Identifies the initial state, if other nodes may have it without a download.
+        saved: Fields of the `JobRecord` that come from a checkpoint.
+        min_nodes: Training waits while the job has fewer nodes.
+    """
+
+    latest: JobRecord
+
+    def __init__(
+        self,
+        transport: JobTransport,
+        node: Member,
+        spec: JobSpec,
+        *,
+        step: int = 0,
+        origin: str | None = None,
+        saved: Mapping[str, Any] | None = None,
+        timeout: float,
+        min_nodes: int = 1,
+        clock: Callable[[], float] = time.time,
+        new_id: Callable[[], str] = random_id,
+    ) -> None:
+        super().__init__(transport, node, timeout, clock)
+        self.step = step
+        self._min_nodes = min_nodes
+        self._new_id = new_id
+        self._presences: dict[str, Presence] = {}  # of the nodes that are alive or have left
+        self._mentioned: set[str] = set()  # the nodes whose refusal or departure is an event
+        self._rival: str | None = None
+        self._standby = StandbySchedule()
+        self._round: RoundStatus | None = None
+        self._failed_rounds = 0
+        self._recent_norms = deque[float](maxlen=_RECENT_ROUNDS)
+        self._wait = _Wait()
+        self._is_paused = False
+        # Readings of the stopwatch.
+        self._last_tick = 0.0
+        self._last_connected = 0.0
+        self._short_of_nodes_since = 0.0
+
+        record = JobRecord(
+            main_id=node.id,
+            start_time=clock(),
+            spec=spec,
+            round_id=new_id(),
+            state_id=origin or new_id(),
+            step=step,
+            pause_step=step,
+            members=(node,),
+            time=clock(),
+            **(saved or {}),
+        )
+        self.latest = rules.assign_shares(record).with_event("joined", node, clock())
+        transport.set_heartbeat(self._heartbeat)
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    def poll_step(self, *, is_finishing: bool = False) -> StepAction:
+        with self._lock:
+            self._update()
+            self._raise_if_failed()
+            action: StepAction
+            if self.latest.is_finished:
+                action = self._poll_end()
+            elif self.latest.phase is JobPhase.STARTING and not self._poll_start():
+                action = "wait"
+            else:
+                action = self._poll_members(is_finishing)
+            if self._is_paused != (action == "pause"):
+                self._is_paused = action == "pause"
+                self._wait = _Wait()
+            self.record = self.latest
+            return action
+
+    def _poll_start(self) -> bool:
+        """Listen for another main node, and for the nodes that start together with this one."""
+        self._transport.check()
+        if self._rival is not None:
+            raise NodeRefusedError(
+                "the server already has a main node, {}\n  stop that job first, or join it as an ordinary node",
+                self._rival,
+            )
+        limit = QUIET_SECONDS if self._transport.error else _MAX_START_SECONDS
+        if self._transport.listening_seconds() < DISCOVERY_SECONDS and self._stopwatch.seconds < limit:
+            return False
+        self._publish(self._with_joining(self.latest.replace(phase=JobPhase.TRAINING), _JOINING_STATES))
+        return True
+
+    def _poll_members(self, is_finishing: bool) -> StepAction:
+        if is_finishing and self.latest.end_step is None:
+            self._publish(self.latest.replace(end_step=self.step))
+        if self.latest.joining and self.step >= self.latest.step:
+            self._admit_joining_nodes()
+            if self.latest.joining:
+                return "pause"
+        if self.latest.has_ended:
+            return "train"
+        if self._num_nodes() < self._min_nodes and not is_finishing:
+            self._wait_for_nodes()
+            return "wait"
+        if self.latest.pause_step is not None and not self.latest.joining:
+            self._publish(self.latest.replace(phase=JobPhase.TRAINING, pause_step=None))
+        is_short_of_samples = len(self.latest.main.share) < (self.latest.spec.batch or 0)
+        if len(self.latest.members) == 1 and is_short_of_samples:  # no other member needs to agree on the step
+            self._publish(rules.assign_shares(self.latest))
+        return "train"
+
+    def _num_nodes(self) -> int:
+        """Count the members, the joining nodes, and those that stand by without being late."""
+        record = self.latest
+        standby = [node_id for node_id, reason in record.standby.items() if reason != "late" and self._is_alive(node_id)]
+        return len(record.members) + len(record.joining) + len(standby)
+
+    def _wait_for_nodes(self) -> None:
+        record = self.latest
+        if record.phase is not JobPhase.WAITING:
+            self._short_of_nodes_since = self._stopwatch.seconds
+            record = record.replace(phase=JobPhase.WAITING, pause_step=max(self.step, record.step))
+        if self._stopwatch.seconds - self._short_of_nodes_since > self._timeout:
+            raise JobLostError(f"it has waited {self._timeout:g} s for {self._describe_missing_nodes()}")
+        standby = {node_id: reason for node_id, reason in record.standby.items() if reason != "late"}
+        self._publish(self._with_joining(record.replace(standby=standby), _JOINING_STATES))
+
+    def _describe_missing_nodes(self) -> str:
+        return f"{self._min_nodes} nodes, of which the job has {self._num_nodes()}{self._connection_error()}"
+
+    def _poll_end(self) -> StepAction:
+        """Stay until the others have the final model, because nothing else could give it to them."""
+        self._admit_joining_nodes()
+        return "pause" if self._awaited_nodes() else "end"
+
+    # --- joining ------------------------------------------------------------------------------------------------------
+
+    def waiting_nodes(self, states: Sequence[NodeState] = _JOINING_STATES) -> list[Presence]:
+        """Return the nodes in one of `states` that have accepted this job, and that it would let in."""
+        with self._lock:
+            self._listen()
+            return self._waiting_nodes(self.latest, states)
+
+    def _waiting_nodes(self, record: JobRecord, states: Sequence[NodeState]) -> list[Presence]:
+        if record.phase is JobPhase.STOPPED or self._rival is not None:
+            return []
+        waiting = []
+        for node_id, presence in self._presences.items():
+            is_excluded = record.member(node_id) is not None or node_id in record.standby or node_id in record.evicted
+            # The heartbeats of a node that hangs repeat the state that it had before.
+            may_hang = presence.activity is Activity.COMPUTING and self._standby.was_late(node_id)
+            if presence.main_id == self.node.id and presence.state in states and not is_excluded and not may_hang:
+                waiting.append(presence)
+        return waiting
+
+    def _with_joining(self, record: JobRecord, states: Sequence[NodeState]) -> JobRecord:
+        waiting = self._waiting_nodes(record, states)
+        newcomers = [presence.node for presence in waiting if record.joiner(presence.node.id) is None]
+        return record.replace(joining=(*record.joining, *newcomers))
+
+    def _admit_joining_nodes(self) -> None:
+        """Make members of those that have the state. Call only while the members pause."""
+        for node in self.latest.joining:
+            presence = self._presences.get(node.id)
+            if presence is None or presence.state_id != self.latest.state_id:
+                continue
+            # One that is being repaired has the ID of the state, before it notices that it needs a download.
+            if presence.state in (*_JOINING_STATES, NodeState.LEFT):
+                self._standby.note_pause(node.id, self._wait.seconds)
+                record = rules.add_member(self.latest, presence.node, self._clock())
+                self._cancel_round(record if record.is_finished else rules.assign_shares(record))
+
+    def _admit_nodes_that_caught_up(self) -> None:
+        """The members are using their shares, so these nodes get none before the next commit."""
+        if self.latest.pause_step is not None or self.latest.end_step is not None:
+            return
+        for presence in self._waiting_nodes(self.latest, [NodeState.CAUGHT_UP]):
+            if presence.state_id == self.latest.state_id:
+                self._cancel_round(rules.add_member(self.latest, presence.node, self._clock()))
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    def poll_round(self, purpose: str, share: range | None = None) -> RoundAction:
+        with self._lock:
+            self.abandon_round()
+            self._update()
+            self._raise_if_failed()
+            if self.latest.is_finished or share not in (None, self.latest.share(self.node.id, self.step)):
+                return "drop out"
+            self._round = RoundStatus(id=self.latest.round_id, purpose=purpose)
+            self._is_paused = False
+            self._wait = _Wait()
+            self.record = self.latest
+            return "exchange"
+
+    def abandon_round(self) -> None:
+        with self._lock:
+            if self._is_round_open:
+                self._repeat_round()
+
+    @property
+    def _is_round_open(self) -> bool:
+        return self._round is not None and self._round.id == self.latest.round_id
+
+    def _repeat_round(self) -> None:
+        self._failed_rounds += 1
+        if self._failed_rounds >= _MAX_FAILED_ROUNDS:
+            self._leave_out(self.latest.members[1:], f"{self._failed_rounds} exchanges with it have failed in a row")
+        self._cancel_round(self.latest)
+
+    def _round_status(self, node: Member) -> RoundStatus | None:
+        """Return a member's part in the round of `latest`, if it has opened that."""
+        presence = self._presences.get(node.id)
+        if presence is None or presence.round is None or presence.round.id != self.latest.round_id:
+            return None
+        return presence.round
+
+    def poll_commit(self, report: Report, step: int, *, ends_job: bool = False) -> CommitAction:
+        with self._lock:
+            self._update()
+            if not self._is_round_open:
+                return "discard"
+            reports = {self.node.id: report}
+            for member in self.latest.members[1:]:
+                status = self._round_status(member)
+                if status is None or status.acknowledgement is None:
+                    return "wait"
+                reports[member.id] = status.acknowledgement.report
+                step = max(step, status.acknowledgement.step)
+
+            recent_norm = max(self._recent_norms, default=0.0)
+            reviewed, is_accepted = rules.review_round(self.latest, reports, self._clock(), recent_norm)
+            if is_accepted:
+                self._commit(reviewed, reports, step, ends_job)
+                return "apply"
+            has_evicted = len(reviewed.members) < len(self.latest.members)
+            self._cancel_round(rules.after_removal(reviewed) if has_evicted else reviewed)
+            return "discard"
+
+    def _commit(self, record: JobRecord, reports: dict[str, Report], step: int, ends_job: bool) -> None:
+        self._failed_rounds = 0
+        if norms := [report.update_norm for report in reports.values() if report.update_norm]:
+            self._recent_norms.append(max(norms))
+        has_new_members = any(member.id not in record.reports and not member.share for member in record.members)
+        record = rules.account_round(record, reports, step, self._clock())
+        record = record.replace(state_id=record.round_id, num_commits=record.num_commits + 1, reports=reports)
+        if ends_job:
+            record = self._with_final_downloads(record)
+        else:
+            record = repair_drift(record, reports, self._clock())
+            record = rules.assign_shares(record) if has_new_members else rules.balance_shares(record)
+            record = self._with_joining(self._with_standby(record, reports), [NodeState.WAITING])
+        self._cancel_round(record.replace(pause_step=step if record.joining else None))
+        self.record = self.latest
+
+    def _with_final_downloads(self, record: JobRecord) -> JobRecord:
+        """End the job, and offer its model to every node that has accepted the job and does not hang."""
+        states = [state for state in NodeState if state is not NodeState.LEFT]
+        return self._with_joining(record.replace(phase=JobPhase.FINISHED, standby={}), states)
+
+    def _with_standby(self, record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
+        """Take out the members that the others can do without, so that no exchange depends on them."""
+        now = self._stopwatch.seconds
+        for member in record.members[1:]:
+            if record.spec.batch is None or member.local_samples is not None or record.end_step is not None:
+                continue
+            is_idle = self._standby.note_share(member.id, bool(member.share or member.next_share), now)
+            requested_steps = reports[member.id].standby_steps
+            if requested_steps:
+                others = rules.assign_shares(record.without(member.id))
+                if sum(len(other.share) for other in others.members) == record.spec.batch:
+                    self._standby.add_requested(member.id, record.step + requested_steps)
+                    record = _on_standby(others, member, "requested")
+            elif is_idle and sum(bool(other.share) for other in record.members) >= self._min_nodes:
+                self._standby.add_slow(member.id, record.step, now)
+                record = _on_standby(record.without(member.id), member, "slow")
+        return record
+
+    # --- deadlines ----------------------------------------------------------------------------------------------------
+
+    def tick(self, activity: Activity) -> None:
+        with self._lock:
+            self._update()
+            elapsed = self._stopwatch.seconds - self._last_tick
+            self._last_tick = self._stopwatch.seconds
+            awaited = self._awaited_nodes()
+            if awaited and activity is not Activity.COMPUTING:
+                self._check_deadline(awaited, activity, elapsed)
+
+            waiting_for = None
+            if awaited and self._wait.seconds > LONG_WAIT_SECONDS:
+                waiting_for = ", ".join(node.name for node in self._slowest(awaited))
+            if waiting_for != self.latest.waiting_for:
+                self._publish(self.latest.replace(waiting_for=waiting_for))
+            self.notice = self._describe_wait()
+
+    def _awaited_nodes(self) -> list[Member]:
+        record = self.latest
+        if record.is_finished:
+            return [node for node in (*record.members[1:], *record.joining) if self._is_alive(node.id)]
+        if self._is_round_open:
+            statuses = {member: self._round_status(member) for member in record.members[1:]}
+            return [member for member, status in statuses.items() if status is None or status.acknowledgement is None]
+        return list(record.joining) if self._is_paused else []
+
+    def _activity_of(self, node: Member) -> Activity:
+        presence = self._presences.get(node.id)
+        return Activity.COMPUTING if presence is None else presence.activity
+
+    def _slowest(self, awaited: list[Member]) -> list[Member]:
+        """Return the nodes that the others are waiting for. If all are waiting, their links must have stalled."""
+        return [node for node in awaited if self._activity_of(node) is not Activity.WAITING] or awaited
+
+    def _check_deadline(self, awaited: list[Member], activity: Activity, elapsed: float) -> None:
+        wait = self._wait
+        wait.seconds += elapsed
+        wait.late_seconds += elapsed
+        if Activity.BUSY in (activity, *map(self._activity_of, awaited)):
+            wait.late_seconds = 0.0
+        deadline = rules.round_deadline(self.latest, self.step)
+        if wait.late_seconds > deadline:
+            self._leave_out(self._slowest(awaited), f"the job has waited {deadline:.0f} s for it, and goes on")
+            self._wait = _Wait()  # also if they were only joining
+
+    def _leave_out(self, nodes: Sequence[Member], reason: str) -> None:
+        for node in nodes:
+            self._standby.add_late(node.id, self._stopwatch.seconds)
+            self._remove(node, "late", reason)
+            self._publish(_on_standby(self.latest, node, "late"))
+
+    def _describe_wait(self) -> str | None:
+        now = self._stopwatch.seconds
+        if self._transport.error is None:
+            self._last_connected = now
+        if self.latest.phase is JobPhase.WAITING and not self.latest.joining:
+            if now - self._short_of_nodes_since > QUIET_SECONDS:
+                return f"Waiting up to {self._timeout:g} s for {self._describe_missing_nodes()}"
+            return None
+        if self._rival is not None and self.latest.phase is not JobPhase.STARTING:
+            return f"Training alone for as long as the server has another main node, {self._rival}"
+        if now - self._last_connected > QUIET_SECONDS and len(self.latest.members) == 1:
+            return f"Training alone until the server answers{self._connection_error()}"
+        return self.latest.waiting_for and f"Waiting for {self.latest.waiting_for}"
+
+    # --- the other nodes ----------------------------------------------------------------------------------------------
+
+    def _update(self) -> None:
+        """Draw the consequences of the heartbeats."""
+        self._listen()
+        for node in (*self.latest.members[1:], *self.latest.joining):
+            self._check_node(node)
+        statuses = [self._round_status(member) for member in self.latest.members[1:]]
+        if any(status is not None and status.is_abandoned for status in statuses):
+            self._repeat_round()
+        self._mention_errors()
+        self._end_standby(lambda node_id: self._standby.is_over(node_id, self.step, self._stopwatch.seconds))
+        self._admit_nodes_that_caught_up()
+
+    def _listen(self) -> None:
+        self._stopwatch.update()
+        self._presences = {}
+        for address, heartbeat in read_presences(self._transport).items():
+            presence = heartbeat.message
+            if presence is None:
+                self._mention_other_version(address, heartbeat.header.node, heartbeat.header.version)
+                continue
+            node_id = presence.node.id
+            is_silent = min(heartbeat.age, self._stopwatch.unbroken_seconds) >= SILENCE_SECONDS
+            if presence.state is NodeState.LEFT and address.partition("-")[0] == node_id:  # any worker may say that
+                self._presences[node_id] = presence
+            elif address == node_id and not is_silent:
+                self._presences.setdefault(node_id, presence)
+
+        self._rival = None
+        for heartbeat in filter(is_running, read_records(self._transport).values()):
+            if heartbeat.message is None and self.latest.phase is JobPhase.STARTING:
+                self._rival = f"{heartbeat.header.node}, with {heartbeat.header.version}"
+            elif heartbeat.message is not None and precedence(heartbeat.message) < precedence(self.latest):
+                self._rival = heartbeat.header.node
+
+    def _is_alive(self, node_id: str) -> bool:
+        return node_id in self._presences and self._presences[node_id].state is not NodeState.LEFT
+
+    def _check_node(self, node: Member) -> None:
+        """Remove a member or a joining node that cannot take part in the open round."""
+        record = self.latest
+        presence = self._presences.get(node.id)
+        if presence is None or presence.main_id not in (self.node.id, None) or self._rival is not None:
+            self._remove(node, "failed")
+        elif presence.state is NodeState.LEFT:
+            self._mentioned.add(node.id)
+            if not record.is_finished or presence.state_id != record.state_id:
+                self._remove(node, "left", presence.error or "")
+        elif record.member(node.id) is not None and not record.is_finished:
+            self._check_member(node, presence)
+
+    def _check_member(self, member: Member, presence: Presence) -> None:
+        status = self._round_status(member)
+        is_out_of_step = False
+        if self._is_round_open and self._round is not None and status is not None and not status.is_abandoned:
+            is_out_of_step = status.purpose != self._round.purpose
+        has_ended = presence.state is NodeState.FINISHING and (is_out_of_step or presence.step < self.step)
+        has_lost_state = presence.state in _JOINING_STATES and presence.state_id != self.latest.state_id
+        if has_ended and self.latest.end_step is None:
+            self._remove(member, "left", "its training loop has ended")
+        elif is_out_of_step and self.latest.end_step is None:
+            self._remove(member, "repaired", "it was at another point of the training")
+        elif is_out_of_step or has_lost_state:
+            self._cancel_round(rules.after_removal(self.latest.without(member.id)))
+
+    def _remove(self, node: Member, kind: EventKind, detail: str = "") -> None:
+        record = self.latest.without(node.id).with_event(kind, node, self._clock(), detail)
+        if self.latest.member(node.id) is None:
+            self._publish(record)
+            return
+        self._failed_rounds = 0
+        self._cancel_round(record if record.is_finished else rules.after_removal(record))
+        self._end_standby(lambda node_id: self.latest.standby[node_id] != "late")  # they may be needed now
+
+    def _end_standby(self, is_over: Callable[[str], bool]) -> None:
+        standby = {node_id: reason for node_id, reason in self.latest.standby.items() if not is_over(node_id)}
+        self._publish(self.latest.replace(standby=standby))
+
+    def _mention_errors(self) -> None:
+        """Add an event for each node outside the job that has left with an error."""
+        for node_id, presence in self._presences.items():
+            if presence.error is None or node_id in self._mentioned or node_id in self.latest.evicted:
+                continue
+            self._mentioned.add(node_id)
+            kind: EventKind = "left" if presence.main_id == self.node.id else "refused"
+            self._publish(self.latest.with_event(kind, presence.node, self._clock(), presence.error))
+
+    def _mention_other_version(self, address: str, name: str, version: str) -> None:
+        if address not in self._mentioned:
+            self._mentioned.add(address)
+            detail = f"it has {version}, but the main node has {own_header('').version}"
+            self._publish(self.latest.with_event("refused", Member(id="unknown", name=name), self._clock(), detail))
+
+    # --- the record ---------------------------------------------------------------------------------------------------
+
+    def note_checkpoint(self) -> None:
+        """Record that the loop saves its current step."""
+        with self._lock:
+            self._publish(self.latest.replace(checkpoint_step=self.step))
+
+    def leave(self, error: str | None = None) -> None:
+        """Let the others wait for the next main node. This one can still commit rounds, but alone."""
+        with self._lock:
+            record = self.latest
+            if record.has_ended:
+                return
+            if record.phase is not JobPhase.STARTING:
+                record = record.with_event("left", record.main, self._clock(), error or "")
+            record = record.replace(phase=JobPhase.STOPPED, members=(record.main,), joining=(), standby={})
+            self._cancel_round(rules.after_removal(record))
+
+    def _raise_if_failed(self) -> None:
+        if self.latest.failure is not None:
+            raise JobLostError(self.latest.failure)
+
+    def _cancel_round(self, record: JobRecord) -> None:
+        """Publish `record` with a new round ID. The members get a new deadline, since they must repeat their work."""
+        self._wait = _Wait()
+        self._publish(record.replace(round_id=self._new_id()))
+
+    def _publish(self, record: JobRecord) -> None:
+        previous = self.latest
+        if record == previous:
+            return
+        self.latest = record.replace(revision=previous.revision + 1)
+        if len(previous.members) > 1 or record.has_ended or any(map(self._is_alive, self._presences)):
+            self._transport.set_heartbeat(self._heartbeat)  # otherwise nobody waits for it
+
+    def _heartbeat(self) -> bytes | None:
+        if not self.is_healthy or self._rival is not None:
+            return None
+        return encode_heartbeat(self.node.name, self.latest)
+
+
+def _on_standby(record: JobRecord, node: Member, reason: StandbyReason) -> JobRecord:
+    return record.replace(standby={**record.standby, node.id: reason})

@@ -1,0 +1,66 @@
+"""Tells the user of a node what happens in its job. As warnings, because a script may show nothing else."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+
+from geartrain.common.job_record import JobRecord
+from geartrain.common.terminal_text import expand_plural_markers
+from geartrain.elastic.protocol import RoundProtocol
+
+logger = logging.getLogger(__name__)
+
+_REPEAT_SECONDS = 600.0  # a slow link may cause the same wait in every round
+
+
+class JobLog:
+    """Logs each event, change of the members and long wait once. Any thread may call its methods."""
+
+    def __init__(self, protocol: RoundProtocol) -> None:
+        self._protocol = protocol
+        self._lock = threading.Lock()
+        self._main_id: str | None = None
+        self._last_event = 0
+        self._members: list[str] = []
+        self._notice_times: dict[str, float] = {}
+
+    def update(self) -> None:
+        """Log the protocol's new events, and its notice."""
+        with self._lock:
+            if self._protocol.latest is not None:
+                self._log_events(self._protocol.latest)
+            notice = self._protocol.notice
+            if notice is not None and time.monotonic() > self._notice_times.get(notice, -math.inf) + _REPEAT_SECONDS:
+                self._notice_times[notice] = time.monotonic()
+                logger.warning("%s", notice)
+
+    def _log_events(self, record: JobRecord) -> None:
+        own_id = self._protocol.node.id
+        if record.main_id != self._main_id:
+            if self._main_id is not None:
+                logger.warning("The main node %s has started again, after step %d", record.main.name, record.step)
+            self._main_id = record.main_id
+            self._last_event = 0 if record.main_id == own_id or not record.events else record.events[-1].number
+        for event in record.events:
+            is_own_exit = event.node_id == own_id and event.kind in ("left", "refused")  # its loop says why
+            if event.number > self._last_event and event.kind != "joined" and not is_own_exit:
+                logger.warning("Node %s", event)
+            self._last_event = max(self._last_event, event.number)
+
+    def show_members(self, record: JobRecord) -> None:
+        """Log the members of a step or a round that this node takes part in, if they have changed."""
+        members = [member.id for member in record.members]
+        if members == self._members:
+            return
+        self.update()
+        self._members = members
+        names = ", ".join(member.name for member in record.members)
+        own = record.member(self._protocol.node.id)
+        if own is not None and len(members) > 1:
+            names += f" (this is {own.name})"
+        count = expand_plural_markers(f"{len(members)} node(s)")  # a script may have its own log handler
+        # The first step of the open round, because nodes notice the change at different steps of it.
+        logger.warning("Step %d has %s: %s", record.step + 1, count, names)
