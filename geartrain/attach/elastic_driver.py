@@ -418,13 +418,10 @@ class ElasticStepDriver(StepDriver):
     def _finish_strategy(self) -> None:
         assert self._loop is not None, "the node has begun"
         self.dispatcher.finish()
-        own = None if self.best_checkpoint is None else [self.best_checkpoint[0], self.node.id]
-        candidates = [candidate for candidate in self.node.all_gather(own) or [] if candidate is not None]
-        if candidates:
-            _, self._loop.final_source = max(candidates, key=lambda candidate: candidate[0])
-        if self.best_checkpoint is not None and self._loop.final_source == self.node.id:
+        if self.best_checkpoint is not None and self.node.is_main:
             _, load = self.best_checkpoint
             load()
+            self._loop.has_final_model = True
 
     def close(self) -> None:
         super().close()

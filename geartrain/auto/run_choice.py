@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -27,8 +26,7 @@ from geartrain.auto.hardware import (
     with_step_times,
 )
 from geartrain.auto.job import AutoJob, has_local_data, reads_own_data, supports_local_steps
-from geartrain.auto.links import LinkProbe
-from geartrain.auto.review import MODELS_PER_CHANGE, AdaptationLimits, standby_steps
+from geartrain.auto.review import AdaptationLimits
 from geartrain.auto.strategy import RESUMED, Auto
 from geartrain.checkpoint.files import CheckpointMetadata
 from geartrain.common.errors import InsufficientMemoryError
@@ -41,7 +39,6 @@ from geartrain.core.task.dry_run import is_builtin
 from geartrain.core.task.large_model import min_replica_bytes
 from geartrain.core.task.meta_model import build_meta_model
 from geartrain.elastic.invite import Invite
-from geartrain.elastic.join import join_job
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
@@ -52,7 +49,6 @@ from geartrain.simulator.runs.backend import ChoiceRequest
 from geartrain.simulator.runs.run import with_cluster
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.trainer.loop.elastic_task import ElasticConfig
 from geartrain.trainer.loop.step_time import estimate_step_time, measure_step_times
 from geartrain.trainer.run.backend import Resolution
 from geartrain.trainer.run.device import select_device

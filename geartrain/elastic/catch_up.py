@@ -128,7 +128,9 @@ class StateTransfers:
             self._smallest_lag = lag
             self._updates_without_gain = 0
 
-    def plan_uploads(self, record: JobRecord, waiting: Sequence[Presence], *, is_paused: bool) -> tuple[StateRoute, ...]:
+    def plan_uploads(
+        self, record: JobRecord, waiting: Sequence[Presence], *, is_paused: bool
+    ) -> tuple[StateRoute, ...]:
         """Return the transfers that the `waiting` nodes have asked the main node for, and that can run now."""
         routes = []
         for presence in waiting:
@@ -140,7 +142,9 @@ class StateTransfers:
             else:
                 is_served = is_paused and record.joiner(presence.node.id) is not None
             if is_served:
-                routes.append(StateRoute(id=request.id, donor=record.main, receiver=presence.node, follows=request.follows))
+                routes.append(
+                    StateRoute(id=request.id, donor=record.main, receiver=presence.node, follows=request.follows)
+                )
         return tuple(routes)
 
     def plan_download(self, record: JobRecord, own: Member) -> StateRoute | None:

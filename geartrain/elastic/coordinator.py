@@ -172,7 +172,9 @@ class Coordinator(RoundProtocol):
     def _num_nodes(self) -> int:
         """Count the members, the joining nodes, and those that stand by without being late."""
         record = self.latest
-        standby = [node_id for node_id, reason in record.standby.items() if reason != "late" and self._is_alive(node_id)]
+        standby = [
+            node_id for node_id, reason in record.standby.items() if reason != "late" and self._is_alive(node_id)
+        ]
         return len(record.members) + len(record.joining) + len(standby)
 
     def _wait_for_nodes(self) -> None:
@@ -208,7 +210,8 @@ class Coordinator(RoundProtocol):
         for node_id, presence in self._presences.items():
             is_excluded = record.member(node_id) is not None or node_id in record.standby or node_id in record.evicted
             # The heartbeats of a node that hangs repeat the state that it had before.
-            may_hang = presence.activity is Activity.COMPUTING and self._standby.was_late(node_id)
+            is_inactive = presence.activity is Activity.COMPUTING and presence.download is None
+            may_hang = is_inactive and self._standby.was_late(node_id)
             if presence.main_id == self.node.id and presence.state in states and not is_excluded and not may_hang:
                 waiting.append(presence)
         return waiting
@@ -432,11 +435,11 @@ class Coordinator(RoundProtocol):
                 self._presences.setdefault(node_id, presence)
 
         self._rival = None
-        for heartbeat in filter(is_running, read_records(self._transport).values()):
-            if heartbeat.message is None and self.latest.phase is JobPhase.STARTING:
-                self._rival = f"{heartbeat.header.node}, with {heartbeat.header.version}"
-            elif heartbeat.message is not None and precedence(heartbeat.message) < precedence(self.latest):
-                self._rival = heartbeat.header.node
+        for other in filter(is_running, read_records(self._transport).values()):
+            if other.message is None and self.latest.phase is JobPhase.STARTING:
+                self._rival = f"{other.header.node}, with {other.header.version}"
+            elif other.message is not None and precedence(other.message) < precedence(self.latest):
+                self._rival = other.header.node
 
     def _is_alive(self, node_id: str) -> bool:
         return node_id in self._presences and self._presences[node_id].state is not NodeState.LEFT

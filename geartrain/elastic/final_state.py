@@ -44,7 +44,9 @@ def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.Process
 
     buffers = {}
     if not has_final_model:
-        buffers = {name: tensors[name] for name in names if name not in parameters and tensors[name].is_floating_point()}
+        buffers = {
+            name: tensors[name] for name in names if name not in parameters and tensors[name].is_floating_point()
+        }
     values = weighted_means(buffers, weight, group)
     works = []
     for name in names:

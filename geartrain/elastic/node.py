@@ -251,7 +251,9 @@ class JobNode(NodeSession):
         action = coordinator.poll_step(is_finishing=self._is_finishing)
         if action not in ("train", "pause") or (action == "pause" and self._open is not None):
             return NodeDecision(action=action)
-        routes = self._catch_up.plan_uploads(coordinator.latest, coordinator.waiting_nodes(), is_paused=action == "pause")
+        routes = self._catch_up.plan_uploads(
+            coordinator.latest, coordinator.waiting_nodes(), is_paused=action == "pause"
+        )
         return NodeDecision(action=action, uploads=routes)
 
     def _poll_other_step(self) -> NodeDecision:
@@ -272,7 +274,7 @@ class JobNode(NodeSession):
         if action != "download" or self._open is not None:
             return NodeDecision(action=action)
         route = self._catch_up.plan_download(record, participant.node)
-        participant.request_download(route and route.request)
+        participant.request_download(None if route is None else route.request)
         return NodeDecision(action=action, download=route)
 
     def _load_local_position(self) -> None:
@@ -560,9 +562,7 @@ class JobNode(NodeSession):
             return False
         step = self._loop.step + 1 if self._is_in_step else self._loop.step
         report = report.replace(standby_steps=self._requested_standby_steps)
-        decision = self._decide(
-            lambda: NodeDecision(action=self._rounds.poll_commit(report, step, ends_job=ends_job))
-        )
+        decision = self._decide(lambda: NodeDecision(action=self._rounds.poll_commit(report, step, ends_job=ends_job)))
         return decision.action == "apply"
 
     # --- finishing ----------------------------------------------------------------------------------------------------

@@ -4,8 +4,8 @@ The main node decides everything, and publishes the result as a `JobRecord` in i
 other node answers with its `Presence`; see `Participant`. Both describe a state and not a change, so a heartbeat that
 is lost or repeated needs no special care.
 
-    round       Each record names one round. Its members exchange their updates and acknowledge the result. The main node
-                then commits it, by publishing the record of the next state. Only then do they apply the result.
+    round       Each record names one round. Its members exchange their updates and acknowledge the result. The main
+                node then commits it, by publishing the record of the next state. Only then do they apply the result.
     failure     Any other change of the members draws a new round ID, so that the open round can no longer be committed.
     joining     A commit lists the waiting nodes as `joining`. The members pause before their next step, until each of
                 those has downloaded the state from the main node, or has failed.

@@ -1,4 +1,4 @@
-"""The pure functions from which the main node derives the next record: who may join, what is committed, and the shares."""
+"""The pure functions that derive the next record: who may join, what is committed, the deadline and the shares."""
 
 from __future__ import annotations
 
@@ -64,10 +64,9 @@ def add_member(record: JobRecord, node: Member, now: float) -> JobRecord:
     taken = {member.name for member in record.members}  # several nodes may run on one machine
     numbered = [f"{node.name}-{number}" for number in range(2, len(taken) + 2)]
     node = node.replace(name=next(name for name in [node.name, *numbered] if name not in taken))
-    is_repaired = any(event.kind == "repaired" for event in record.events[-1:] if event.node_id == node.id)
     record = record.without(node.id)
     record = record.replace(members=(*record.members, node))
-    return record if is_repaired or record.is_finished else record.with_event("joined", node, now)
+    return record if record.is_finished else record.with_event("joined", node, now)
 
 
 def review_round(

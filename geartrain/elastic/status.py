@@ -266,7 +266,9 @@ def _newcomer_status(presence: Presence, record: JobRecord | None) -> NodeStatus
     return NodeStatus(name=presence.node.name, device=presence.node.device, state=state)
 
 
-def _departed_nodes(record: JobRecord, listed: set[str], alive: Mapping[str, Presence], now: float) -> Iterator[NodeStatus]:
+def _departed_nodes(
+    record: JobRecord, listed: set[str], alive: Mapping[str, Presence], now: float
+) -> Iterator[NodeStatus]:
     # A node that is started again has a new ID, but the same name.
     departures: dict[str, Event] = {}
     for event in record.events:

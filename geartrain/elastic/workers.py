@@ -95,7 +95,7 @@ def _merge_losses(reports: Sequence[Report]) -> tuple[tuple[int, float, float], 
 
 
 class WorkerHeartbeats:
-    """Tells each worker of a node whether all of them are running, and what they do, until it is closed. All must create one.
+    """Tells each worker of a node whether the others run, and what they do, until it is closed. All must create one.
 
     A frozen worker blocks the others of its node, whose threads would go on assuring other nodes that it is alive.
 

@@ -51,7 +51,12 @@ class JobSteps:
         self.dataset = self.source.dataset
         own_size = self.source.batch_size
         own_batch = own_size * (accumulation or 1) * ctx.num_workers
-        self.batch_size, job_size = ctx.elastic.agree_on_batch(own_batch, own_size)
+        self.batch_size = own_batch
+        job_size = own_size
+        if not ctx.elastic.is_main:
+            spec = ctx.elastic.wait_for_job()
+            self.batch_size = spec.batch or own_batch
+            job_size = spec.loader_batch or own_size
 
         self._unit = 1
         self._max_share = None

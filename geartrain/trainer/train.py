@@ -29,6 +29,7 @@ from geartrain.elastic.invite import Invite
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.runtime.launch.module_settings import remember_module_settings
+from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.trainer.callbacks import EarlyStopping
 from geartrain.trainer.loop.rounds import free_download_warnings, short_round_warnings
 from geartrain.trainer.run.arguments import (
@@ -161,7 +162,7 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
         if startup.checkpoint and config.batch is None:
             run = replace(run, batch=startup.checkpoint.run.get("batch", run.batch))
         elif options.join is not None and not options.main and config.batch is None:
-            run = replace(run, batch=_batch_of_job(launch, options.join) or run.batch)
+            run = replace(run, batch=_batch_of_job(launch, options) or run.batch)
         if startup.checkpoint and options.lr_scale is None:
             options = _with_saved_lr_scale(launch, disks, options)
             if options.lr_scale is not None:
@@ -205,12 +206,12 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
         yield run, options, replace(startup, disks=disks).with_notes(*strategy_notes)
 
 
-def _batch_of_job(launch: LaunchedJob, invite: str | Path) -> int | None:
-    """Return the global batch size of an elastic job, if a node has already created it."""
+def _batch_of_job(launch: LaunchedJob, options: RunOptions) -> int | None:
+    """Return the global batch size of an elastic job, once its main node has started."""
     from geartrain.elastic.lookup import look_up_job  # other runs need no NATS client
 
-    job = launch.on_rank_zero(lambda: look_up_job(Invite.load(invite)))
-    return None if job is None else job.batch
+    invite = Invite.load(str(options.join))
+    return launch.on_rank_zero(lambda: look_up_job(invite, parse_timeout(options.timeout))).batch
 
 
 def _batch_to_validate(run: BaseRun, options: RunOptions) -> int:

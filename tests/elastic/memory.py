@@ -1,7 +1,7 @@
 """A server and a `JobTransport` in memory, for nodes that are threads. Failures are noticed at once.
 
 with MemoryServer() as server:
-    ctx = server.create_context(min_nodes=2)    # one for each thread; `ctx.elastic` is its node
+    ctx = server.create_context(min_nodes=2)    # one for each thread; `ctx.elastic` is its node. The first is main.
 """
 
 import math
@@ -9,7 +9,6 @@ import os
 import queue
 import threading
 import time
-from collections import deque
 from contextlib import ExitStack, suppress
 from unittest import mock
 
@@ -20,9 +19,9 @@ from geartrain.common.torch_compat import make_local_store
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from geartrain.core.trace.rank_log import RankLog
 from geartrain.elastic.channel import Transfers
+from geartrain.elastic.heartbeat import read_presences, read_records
 from geartrain.elastic.node import JobNode
-from geartrain.elastic.protocol import parse_record
-from geartrain.elastic.transport import PeerHeartbeat, StoreEntry
+from geartrain.elastic.transport import PeerHeartbeat
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.context import RankConfig, RealContext
@@ -35,7 +34,7 @@ class MemoryServer(ExitStack):
 
     def __init__(self):
         super().__init__()
-        self.entry = StoreEntry(None, 0)
+        self.nodes = []
         self.transports = {}
         self.lock = threading.RLock()
         self.frames = queue.SimpleQueue()
@@ -52,20 +51,26 @@ class MemoryServer(ExitStack):
 
     @property
     def record(self):
-        return parse_record(self.entry.value)
+        """The last record of the main node that has connected last."""
+        heartbeats = list(read_records(MemoryTransport(self, "observer", "observer")).values())
+        return heartbeats[-1].message if heartbeats else None
 
-    def lose_store(self):
-        with self.lock:
-            self.entry = StoreEntry(None, 0)
+    def presences(self):
+        """Return what the other nodes that are connected or have left tell the main node."""
+        return [each.message for each in read_presences(MemoryTransport(self, "observer", "observer")).values()]
 
-    def connect(self, address):
-        transport = MemoryTransport(self, address)
+    def waiting_nodes(self):
+        """Return the IDs of the nodes that ask a main node to join."""
+        return [node_id for node in self.nodes for node_id in node.waiting_nodes()]
+
+    def connect(self, address, role):
+        transport = MemoryTransport(self, address, role)
         with self.lock:
             self.transports = {**self.transports, address: transport}
         return transport
 
-    def create_context(self, *, min_nodes=1, timeout=60):
-        """Return the context of a new node with one worker."""
+    def create_context(self, *, is_main=None, min_nodes=1, timeout=60):
+        """Return the context of a new node with one worker. By default, the first is the main node."""
         recorder = RankLogRecorder(RankLog(0, "worker"))
         recorder.recording = False
         config = RankConfig(
@@ -81,7 +86,11 @@ class MemoryServer(ExitStack):
             on_step=lambda step: None,
         )
         ctx = RealContext(config, recorder, dist.group.WORLD, dist.group.WORLD)
-        ctx.elastic = JobNode(ctx, recorder, self.connect, timeout=timeout, min_nodes=min_nodes)
+        with self.lock:
+            if is_main is None:
+                is_main = not self.nodes
+            ctx.elastic = JobNode(ctx, recorder, self.connect, is_main=is_main, timeout=timeout, min_nodes=min_nodes)
+            self.nodes.append(ctx.elastic)
         return ctx
 
     def wake_all(self):
@@ -106,51 +115,39 @@ class MemoryServer(ExitStack):
 
 
 class MemoryTransport:
-    def __init__(self, server, address):
+    def __init__(self, server, address, role):
         self._server = server
+        self.sender = "main" if role == "main" else "node"
+        self.last_payload = None  # once it is closed
         self.is_connected = True
         self.has_news = threading.Event()
         self.payload = lambda: None
-        self.messages = deque()
         self.transfers = Transfers(address, self._publish)
 
     @property
     def error(self):
         return None if self.is_connected else "disconnected"
 
-    def read(self):
-        return self._server.entry if self.is_connected else None
-
-    def compare_and_set(self, value, revision):
-        with self._server.lock:
-            if not self.is_connected or self._server.entry.revision != revision:
-                return False
-            self._server.entry = StoreEntry(value, revision + 1)
-        self._server.wake_all()
-        return True
+    def check(self):
+        pass
 
     def set_heartbeat(self, payload):
         self.payload = payload
         self._server.wake_all()
 
-    def heartbeats(self):
+    def heartbeats(self, sender):
         heard = {}
         for address, transport in self._server.transports.items():
-            if self.is_connected and transport.is_connected and (payload := transport.payload()):
+            if not self.is_connected or transport is self or transport.sender != sender:
+                continue
+            if transport.is_connected and (payload := transport.payload()):
                 heard[address] = PeerHeartbeat(payload, 0.0)
+            elif transport.last_payload:
+                heard[address] = PeerHeartbeat(transport.last_payload, math.inf)
         return heard
 
     def listening_seconds(self):
         return math.inf if self.is_connected else 0.0
-
-    def send(self, address, payload):
-        receiver = self._server.transports[address]
-        if self.is_connected and receiver.is_connected:
-            receiver.messages.append(payload)
-            receiver.has_news.set()
-
-    def receive(self):
-        return [self.messages.popleft() for _ in range(len(self.messages))]
 
     def wait(self, timeout):
         if self.has_news.wait(min(timeout, _TICK_SECONDS)):
@@ -159,7 +156,12 @@ class MemoryTransport:
     def channel(self, name, addresses, nodes):
         return self.transfers.open(name, addresses, nodes)
 
+    def is_transferring(self):
+        return self.transfers.is_working()
+
     def close(self):
+        if self.is_connected:
+            self.last_payload = self.payload()
         self.is_connected = False
         self.transfers.close()
 

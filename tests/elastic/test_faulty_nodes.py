@@ -56,7 +56,6 @@ class Loop:
     model: nn.Module
     optimizer: torch.optim.Optimizer
     step: int = 0
-    is_senior: bool = False
     state: object = None
     has_failed: bool = False
 
@@ -73,7 +72,6 @@ def run_job(strategy, fault, num_nodes=2, steps=STEPS, initial_scale=None):
             with gt.attach(model, loop.optimizer, strategy=strategy, ctx=ctx, scaler=scaler) as job:
                 for loop.step in job.steps(steps):
                     ctx.elastic._protocol._min_nodes = 1  # they start together, but one may go on alone
-                    loop.is_senior = ctx.elastic.record.members[0].id == ctx.elastic.id
                     batch = BATCHES[index, loop.step] * (fault(loop) or 1)
                     loop.optimizer.zero_grad()
                     scaler.scale(loss_of(model, batch)).backward()
@@ -145,6 +143,28 @@ def test_a_finite_update_that_overflows_in_the_codec_is_rejected():
     assert_finite(loops)
 
 
+def test_a_finite_update_far_above_the_others_and_the_recent_ones_is_dropped():
+    def glitch(loop):
+        if (loop.index, loop.step) == (1, 3):
+            handle = loop.model[0].weight.register_hook(lambda gradient: handle.remove() or 1e6 * gradient)
+
+    loops, events = run_job("ddp", glitch)
+    assert events == ["rejected"]
+    assert_same_weights(loops, plain_loop([[0] if step == 3 else [0, 1] for step in range(STEPS)]))
+
+
+@pytest.mark.parametrize("strategy", ["diloco:period=2", "streaming_diloco:period=2,fragments=2,delay=1"])
+def test_a_replica_with_a_huge_update_restarts_without_its_momentum(strategy):
+    def glitch(loop):
+        if (loop.index, loop.step) == (1, 5):
+            for state in loop.optimizer.state.values():
+                state["momentum_buffer"] *= 1e4
+
+    loops, events = run_job(strategy, glitch)
+    assert events == ["rejected"]
+    assert all(parameter.abs().max() < 10 for loop in loops for parameter in loop.model.parameters())
+
+
 def test_a_replica_restarts_after_its_inner_optimizer_has_failed():
     def fault(loop):
         if (loop.index, loop.step) == (1, 3):
@@ -160,6 +180,13 @@ def test_a_node_that_keeps_failing_is_evicted(strategy, scale):
     loops, events = run_job(strategy, bad_batches(range(2, STEPS)), initial_scale=scale)
     assert events == ["rejected", "rejected", "evicted"]
     assert [loop.has_failed for loop in loops] == [False, True]
+    assert_finite(loops)
+
+
+def test_a_main_node_that_keeps_failing_stops_the_job():
+    loops, events = run_job("ddp", bad_batches(range(2, STEPS), nodes=(0,)))
+    assert events == ["rejected", "rejected"]
+    assert all(loop.has_failed for loop in loops)
     assert_finite(loops)
 
 
@@ -181,7 +208,7 @@ def test_overflows_of_a_loss_scaler_are_no_failures(strategy):
 
 def corrupt_weights(factor):
     def fault(loop):
-        if (loop.index, loop.step) == (0, 4):
+        if (loop.index, loop.step) == (2, 4):
             loop.model[2].weight.data *= factor
 
     return fault
@@ -197,12 +224,12 @@ def test_drift_is_repaired():
 def test_corrupt_weights_evict_the_node_before_its_update_counts():
     loops, events = run_job("ddp", corrupt_weights(2), num_nodes=3)
     assert events == ["evicted"]
-    assert_same_weights(loops[1:], plain_loop([[0, 1, 2]] * 4 + [[1, 2]] * 6))
+    assert_same_weights(loops[:2], plain_loop([[0, 1, 2]] * 4 + [[0, 1]] * 6))
 
 
-def test_the_final_model_is_the_majoritys_and_no_average():
+def test_the_final_model_is_the_main_nodes_and_no_average():
     def fault(loop):
-        if loop.step == STEPS - 1 and loop.is_senior:
+        if loop.step == STEPS - 1 and loop.index > 0:
             loop.optimizer.param_groups[0]["lr"] = 1.0
 
     loops, _ = run_job("ddp", fault, num_nodes=3)

@@ -1,5 +1,6 @@
 """`JobNode` between threads, with a loop and a strategy that only add up the indices of their samples."""
 
+import copy
 import gc
 import threading
 import time
@@ -11,14 +12,14 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.common.errors import NodeRefusedError, RunError
 from geartrain.common.job_record import JobSpec
 from geartrain.core.elastic import ElasticLoop, RepeatStep
-from geartrain.elastic import rendezvous, session
+from geartrain.elastic import rules, session, standby
 from geartrain.elastic.group import to_message
 from tests.elastic.memory import MemoryServer
 
-BATCH = 6
+BATCH = 8
 STEPS = 8
 PATIENCE = 60
 
@@ -126,7 +127,7 @@ def server():
         yield server
 
 
-def start_pair(server, first_hooks=None, second_hooks=None, *, stop=STEPS, **options):
+def start_pair(server, first_hooks=None, second_hooks=None, *, first_stop=STEPS, stop=STEPS, **options):
     """Start two nodes, of which the second joins for step 1."""
     is_training = threading.Event()
 
@@ -134,13 +135,13 @@ def start_pair(server, first_hooks=None, second_hooks=None, *, stop=STEPS, **opt
         is_training.set()
         wait_for_waiting_node(node)
 
-    first = SummingNode(server, {0: wait_for_second, **(first_hooks or {})}, **options)
+    first = SummingNode(server, {0: wait_for_second, **(first_hooks or {})}, stop=first_stop, is_main=True, **options)
     assert is_training.wait(PATIENCE)
     return first, SummingNode(server, second_hooks, stop=stop, **options)
 
 
 def wait_for_waiting_node(node):
-    wait_until(lambda: any(peer.is_waiting and peer.job_id for peer in node.node._peers.alive().values()))
+    wait_until(node.node.waiting_nodes)
 
 
 @pytest.mark.parametrize("repeats_steps", [True, False])
@@ -193,17 +194,6 @@ def test_a_node_leaves_after_local_errors_inside_a_collective(server, monkeypatc
     assert "out of memory" in second.node.failure
 
 
-def test_an_evicted_node_does_not_continue_the_job_from_its_checkpoint(server):
-    def evict(node):
-        record = server.record.without(node.node.id).with_event("evicted", server.record.members[0], 0.0)
-        assert node.transport.compare_and_set(record.encode(), node.transport.read().revision)
-
-    evicted = SummingNode(server, {3: evict})
-    evicted.totals()
-    with pytest.raises(RunError, match="evicted"):
-        SummingNode(server, checkpoint=evicted.checkpoint, timeout=0.4).totals()
-
-
 def test_a_preempted_node_does_not_wait_for_a_straggler(server, monkeypatch):
     monkeypatch.setattr(session, "LEAVE_SECONDS", 0.0)
     straggle = {3: lambda node: wait_until(lambda: len(server.record.members) == 1)}
@@ -213,22 +203,89 @@ def test_a_preempted_node_does_not_wait_for_a_straggler(server, monkeypatch):
     assert (second.node.has_left, second.node.failure, second.node.final_step) == (True, None, None)
 
 
-def test_a_checkpoint_restores_a_lost_store(server):
-    first = SummingNode(server, {3: lambda node: node.node.leave()})
-    first.totals()
-    job_id = server.record.job_id
-    server.lose_store()
-    assert SummingNode(server, checkpoint=first.checkpoint).totals() == [expected_total(STEPS)]
-    assert server.record.job_id == job_id
+def test_a_preempted_main_node_commits_its_step_alone(server, monkeypatch):
+    monkeypatch.setattr(session, "LEAVE_SECONDS", 0.0)
+    straggle = {3: lambda node: wait_until(lambda: server.record.has_ended)}
+    first, second = start_pair(server, {3: lambda node: node.node.leave()}, straggle, repeats_steps=False)
+    own_samples = sum(range(3 * BATCH, 3 * BATCH + BATCH // 2))
+    assert first.totals() == [expected_total(3) + own_samples] * 2
+    assert (server.record.step, first.node.final_step) == (4, None)
+    second.node.leave()
+    second.totals()
 
 
 @pytest.mark.parametrize("repeats_steps", [True, False])
-def test_a_node_that_stops_early_ends_the_job_for_all(server, repeats_steps):
+def test_the_others_follow_a_restarted_main_node_to_its_older_checkpoint(server, repeats_steps):
+    saved = []
+
+    def save(node):
+        saved.append((node.loop.step, copy.deepcopy(node.models.state_dict()), node.node.state_dict()))
+
+    first, second = start_pair(server, {2: save, 5: lambda node: 1 / 0}, repeats_steps=repeats_steps)
+    with pytest.raises(ZeroDivisionError):
+        first.totals()
+    restarted = SummingNode(server, checkpoint=saved[0], is_main=True, min_nodes=2, repeats_steps=repeats_steps)
+    assert set(restarted.totals() + second.totals()) == {expected_total(STEPS)}
+    assert restarted.node.record.num_commits >= STEPS - 2
+
+
+def test_a_second_main_node_is_refused_and_a_later_one_starts_a_new_job(server):
+    def start_second(node):
+        with pytest.raises(NodeRefusedError):
+            SummingNode(server, is_main=True).totals()
+
+    assert SummingNode(server, {3: start_second}).totals() == [expected_total(STEPS)]
+    assert SummingNode(server, is_main=True, repeats_steps=False).totals() == [expected_total(STEPS)] * 2
+
+
+@pytest.mark.parametrize("repeats_steps", [True, False])
+def test_only_the_main_node_can_end_the_job_early(server, repeats_steps):
     first, second = start_pair(server, stop=4, repeats_steps=repeats_steps)
+    second.totals()
+    assert (first.totals()[0] == expected_total(STEPS)) or not repeats_steps
+    assert (first.node.final_step, second.node.final_step, second.node.failure) == (STEPS, None, None)
+
+    first, second = start_pair(server, first_stop=4, repeats_steps=repeats_steps)
     assert set(first.totals() + second.totals()) == {expected_total(4)}
     assert first.node.final_step == second.node.final_step == 4
-    with pytest.raises(ConfigurationError, match="ended"):
-        SummingNode(server, repeats_steps=repeats_steps).totals()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_a_node_that_hangs_is_left_out_and_rejoins_unless_it_has_announced_its_work(server, monkeypatch, is_announced):
+    monkeypatch.setattr(rules, "round_deadline", lambda record, step: 0.3)
+    monkeypatch.setattr(standby, "FIRST_BACKOFF_SECONDS", 0.0)
+    monkeypatch.setattr("geartrain.elastic.channel._WAITING_SECONDS", 0.05)
+
+    def hang(node):
+        if is_announced:
+            with node.node.busy():
+                time.sleep(1)
+        else:
+            wait_until(lambda: server.record.step > 3)
+        monkeypatch.undo()
+
+    first, second = start_pair(server, {} if is_announced else {5: wait_for_waiting_node}, {3: hang})
+    assert first.totals() == second.totals() == [expected_total(STEPS)]
+    assert [event.node_id for event in server.record.events if event.kind == "late"] == [second.node.id] * (
+        not is_announced
+    )
+
+
+def test_the_errors_of_other_nodes_appear_on_the_main_node(server, caplog):
+    def fail_before_connecting(node):
+        server.create_context().elastic.close("ImportError: no peft")
+
+    first, second = start_pair(
+        server, {4: fail_before_connecting}, {3: lambda node: node.node.leave("OSError: bad image")}
+    )
+    assert first.totals() == [expected_total(STEPS)]
+    assert (second.totals(), second.node.failure) == ([expected_total(3)], "OSError: bad image")
+    assert [event.detail for event in server.record.events if event.detail] == [
+        "OSError: bad image",
+        "ImportError: no peft",
+    ]
+    assert "bad image" in caplog.text and "no peft" in caplog.text
 
 
 def test_values_are_gathered_and_final_buffers_averaged(server):
@@ -252,65 +309,11 @@ def test_a_node_without_enough_peers_fails_after_the_timeout(server):
         SummingNode(server, min_nodes=2, timeout=0.2).totals()
 
 
-def test_nodes_that_start_together_measure_together_and_later_ones_do_not(server):
-    nodes = [server.create_context(min_nodes=3).elastic for _ in range(3)]
-    all_done = threading.Barrier(3, timeout=PATIENCE)
-
-    def measure(members):
-        count = torch.ones(1)
-        dist.all_reduce(count, group=members.group)
-        all_done.wait()
-        return count.item(), members.nodes
-
-    futures = [in_thread(lambda node=node: node.find_strategy_or_measure(measure)) for node in nodes]
-    assert [future.result(PATIENCE) for future in futures] == [(3, (0, 1, 2))] * 3
-    SummingNode(server).totals()
-    assert nodes[0].find_strategy_or_measure(measure) == "sum"
-
-
-def test_nodes_wait_for_one_that_still_times_its_step(server):
-    all_done = threading.Barrier(2, timeout=PATIENCE)
-
-    def measure(members):
-        all_done.wait()
-        return members.nodes
-
-    with closing(server.create_context().elastic) as fast, closing(server.create_context().elastic) as slow:
-        slow.announce_timing()
-        fast.announce_timing()
-        assert fast._poll_rendezvous(fast._create_rendezvous()).action == "wait"
-        futures = [in_thread(lambda node=node: node.find_strategy_or_measure(measure)) for node in (fast, slow)]
-        assert [future.result(PATIENCE) for future in futures] == [(0, 1)] * 2
-
-
-def test_a_node_that_times_its_step_for_too_long_does_not_hold_up_the_job(server, monkeypatch):
-    monkeypatch.setattr(rendezvous, "_MAX_STRAGGLER_SECONDS", 0.0)
-    with closing(server.create_context().elastic) as fast, closing(server.create_context().elastic) as slow:
-        slow.announce_timing()
-        assert fast.find_strategy_or_measure(lambda members: members.nodes) == (0,)
-        assert SummingNode(server).totals() == [expected_total(STEPS)]
-        assert slow.find_strategy_or_measure(lambda members: members.nodes) == "sum"
-
-
-def test_nodes_take_the_batch_that_was_proposed_first(server):
-    with closing(server.create_context().elastic) as first, closing(server.create_context().elastic) as second:
-        assert first.agree_on_batch(8, 4) == second.agree_on_batch(6, 6) == (8, 4)
-
-
-def test_a_node_does_not_choose_the_batch_while_it_cannot_read_the_store(server, monkeypatch):
-    SummingNode(server).totals()
-    with closing(server.create_context().elastic) as node:
-        node._connect()
-        read = node._transport.read
-        failures = [None] * 4
-        monkeypatch.setattr(node._transport, "read", lambda: failures.pop() if failures else read())
-        assert node.agree_on_batch(8, 4) == (BATCH, 4)
-
-
-def test_a_later_node_does_not_repeat_the_warning_of_a_rollback(server, monkeypatch, caplog):
-    monkeypatch.setattr("geartrain.elastic.protocol.LONG_WAIT_SECONDS", 0.0)
-    with pytest.raises(ZeroDivisionError):
-        SummingNode(server, {3: lambda node: 1 / 0}).totals()
-    for node in start_pair(server):
-        assert node.totals() == [expected_total(STEPS)]
-    assert caplog.text.count("rolled the job back") == 1
+def test_another_node_waits_for_the_main_node_until_the_timeout(server):
+    with closing(server.create_context(is_main=False, timeout=0.2).elastic) as node, pytest.raises(RunError):
+        node.wait_for_job()
+    with closing(server.create_context(is_main=False).elastic) as node:
+        job = in_thread(node.wait_for_job)
+        main = SummingNode(server, {0: lambda node: job.result(PATIENCE)}, is_main=True)
+        assert main.totals() == [expected_total(STEPS)]
+        assert (job.result().batch, job.result().steps) == (BATCH, STEPS)

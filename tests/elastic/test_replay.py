@@ -13,6 +13,7 @@ from geartrain.common.job_record import JobSpec
 from geartrain.core.elastic import ElasticLoop
 from geartrain.core.hooks import TrainingLoop
 from geartrain.elastic import catch_up, replay
+from geartrain.elastic.presence import NodeState
 from tests.elastic.memory import MemoryServer
 from tests.elastic.test_node import PATIENCE, in_thread, wait_until
 
@@ -117,11 +118,11 @@ def run_with_late_node(monkeypatch, model, strategy, arrival, second_events=None
 
     def wait_for_request(first):
         is_training.set()
-        wait_until(lambda: any(peer.download for peer in first.node._peers.alive().values()))
+        wait_until(lambda: any(presence.download for presence in server.presences()))
 
     def let_arrive(first):
         has_arrived.set()
-        wait_until(lambda: any(peer.is_ready for peer in first.node._peers.alive().values()))
+        wait_until(lambda: any(presence.state is not NodeState.CATCHING_UP for presence in server.presences()))
 
     monkeypatch.setattr(catch_up, "receive_state", receive_late)
     with MemoryServer() as server:

@@ -90,11 +90,13 @@ class RoundResult:
         is_flagged: Whether any member's flag was set.
         messages: This worker's part of the sum of the messages, and that sum.
         is_void: See `Members`.
+        is_rejected: Whether an elastic job has found this worker's contribution faulty, and has left it out.
     """
 
     is_flagged: bool = False
     messages: tuple[Tensor, Tensor] | None = None
     is_void: bool = False
+    is_rejected: bool = False
 
 
 @dataclass
@@ -152,6 +154,7 @@ class RoundRunner:
         self._attempt = attempt
         weight = 0.0 if members.rejoined else contribution.weight
         attempt.result.is_void = members.is_void
+        attempt.result.is_rejected = members.rejoined and members.norms is not None
         if members.norms is not None and contribution.is_faulty and not members.rejoined:
             members.norms.reject_contribution()
 

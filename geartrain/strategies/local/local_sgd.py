@@ -420,6 +420,7 @@ class _OpenRound:
     kind: Literal["gradients", "changes", "weights"]
     phase: int
     due: int
+    is_rejected: bool = False
 
 
 @dataclass
@@ -765,6 +766,7 @@ class LocalSGDHooks(StepHooks):
             self._send(replace(current, kind="weights"))
             self._receive()
         elif current.kind == "changes":
+            self._round = replace(current, is_rejected=result.is_rejected)
             fragment = self._fragments[current.phase]
             if self._model_client is None:
                 self._membership.log_update({"phase": current.phase, "tensors": fragment.update_tensors()})
@@ -793,6 +795,8 @@ class LocalSGDHooks(StepHooks):
                 self._fragments[current.phase].merge(self._strategy.local_weight)
             if self._strategy.reset_optimizer:
                 load_inner_state_dict(self._loop.optimizer, self._new_optimizer_state)
+        if current.is_rejected:  # whatever made its change huge is also in its other fragments and its momentum
+            self._restart_replica()
 
     def _restart_replica(self) -> None:
         """Discard this worker's steps since the last round, and what its optimizer has accumulated."""
