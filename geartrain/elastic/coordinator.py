@@ -193,7 +193,9 @@ class Coordinator(RoundProtocol):
     def _poll_end(self) -> StepAction:
         """Stay until the others have the final model, because nothing else could give it to them."""
         self._admit_joining_nodes()
-        return "pause" if self._awaited_nodes() else "end"
+        if self.latest.joining:
+            return "pause"
+        return "wait" if self._awaited_nodes() else "end"
 
     # --- joining ------------------------------------------------------------------------------------------------------
 

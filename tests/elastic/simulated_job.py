@@ -1,4 +1,4 @@
-"""Runs the round protocol in one thread, in virtual time, on a network and a store that fail as a seed dictates.
+"""Runs the round protocol in one thread, in virtual time, on a network that fails as a seed dictates.
 
 A node is a generator, so a fault can strike between any two of its polls. Its "model" is the list of the rounds that it
 has applied, each with the samples that went into it.
@@ -9,12 +9,15 @@ import random
 from dataclasses import dataclass
 
 from geartrain.common.errors import NodeRefusedError
-from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
-from geartrain.elastic.presence import Peers
-from geartrain.elastic.protocol import FINISH, JobLostError, Participant, parse_record
-from geartrain.elastic.transport import PeerHeartbeat, StoreEntry
+from geartrain.common.job_record import JobSpec, Member, Report
+from geartrain.elastic.coordinator import Coordinator
+from geartrain.elastic.participant import Participant
+from geartrain.elastic.presence import Activity
+from geartrain.elastic.protocol import JobLostError
+from geartrain.elastic.shares import SpeedMeter
+from geartrain.elastic.transport import PeerHeartbeat
 
-BATCH = 12
+BATCH = 24
 TICK = 0.25
 
 
@@ -24,70 +27,65 @@ class Update:
     samples: tuple[int, ...]
 
 
-@dataclass(frozen=True)
-class Checkpoint:
-    model: tuple[Update, ...]
-    record: JobRecord
-    is_exact: bool
-    is_evicted: bool
-    node_id: str
-
-
 class SimulatedJob:
-    """Holds the store and the nodes, and checks the invariants.
+    """Holds the server and the nodes, and checks the invariants.
 
     Args:
-        noise: The probability with which each message, write and reply is lost or late.
+        noise: The probability with which each heartbeat is lost, and with which it is up to `max_delay` seconds late.
+
+    Attributes:
+        main: The main node that was started last.
+        events: Those of all main nodes.
     """
 
-    def __init__(self, seed=0, *, steps=10_000, repeats_steps=True, noise=0.0):
+    def __init__(self, seed=0, *, steps=10**6, repeats_steps=True, noise=0.0, max_delay=4.0):
         self.random = random.Random(seed)
         self.spec = JobSpec(strategy="ddp", batch=BATCH, steps=steps, repeats_steps=repeats_steps)
-        self.server_id = f"server-{seed}"
         self.noise = noise
+        self.max_delay = max_delay
         self.now = 0.0
+        self.main = None
         self.nodes = {}
-        self.log = [StoreEntry(None, 0)]
-        self.written = []  # every record, including those that the store has lost
-        self.contributions = {}
-        self.models = {}  # by state ID
+        self.running = []
+        self.events = {}
+        self.contributions = {}  # by round ID
+        self.commits = set()
+        self.server_returns = 0.0
+        self._models = {}  # by state ID
         self._delayed = []
         self._ids = itertools.count()
 
     @property
     def record(self):
-        return parse_record(self.log[-1].value)
+        return self.main.protocol.latest
 
-    @property
-    def running(self):
-        return [node for node in self.nodes.values() if node.outcome is None]
+    def event_kinds(self, node=None):
+        return [event.kind for event in self.events.values() if node is None or event.node_id == node.id]
 
     def new_id(self):
         return f"id{next(self._ids)}"
 
-    def start(self, checkpoint=None, **options):
-        node = SimulatedNode(self, checkpoint, **options)
+    def start(self, **options):
+        node = SimulatedNode(self, **options)
         self.nodes[node.id] = node
+        self.running.append(node)
         return node
 
-    def is_unlucky(self):
-        return self.random.random() < self.noise
+    def start_main(self, **options):
+        self.main = self.start(is_main=True, **options)
+        return self.main
 
-    def delay(self, action):
-        self._delayed.append((self.now + self.random.uniform(0, 8), action))
-
-    def write(self, value, revision):
-        if self.log[-1].revision != revision:
-            return False
-        self.log.append(StoreEntry(value, revision + 1))
-        self.written.append(self.record)
-        return True
-
-    def restart_server(self, lost_writes):
-        del self.log[max(1, len(self.log) - lost_writes) :]
+    def lose_server(self, seconds):
+        self.server_returns = self.now + seconds
         self._delayed.clear()
-        for node in self.running:
-            node.disconnect(self.random.uniform(0.5, 3))
+
+    def deliver(self, action):
+        if self.random.random() < self.noise:
+            return
+        if self.random.random() < self.noise:
+            self._delayed.append((self.now + self.random.uniform(0, self.max_delay), action))
+        else:
+            action()
 
     def run(self, seconds):
         end = self.now + seconds
@@ -107,56 +105,76 @@ class SimulatedJob:
                 node.tick()
         return self.now - begin
 
-    def check_model(self, state, model):
-        assert self.models.setdefault(state.id, model) == model, "nodes with the same state have different models"
+    def check_model(self, state_id, model):
+        assert self._models.setdefault(state_id, model) == model, "nodes with the same state have different models"
 
 
 class SimulatedNode:
     """A training loop, and also its `JobTransport`.
 
+    Args:
+        sample_seconds: Returns the time for each sample of the next step.
+        catches_up: Whether it downloads the state while the members train.
+
     Attributes:
         outcome: None while it runs. Then "finished", "left", "killed", or the error.
+        error: Set this to raise it in the next step.
+        checkpoint: The model that a main node has saved last.
+        shares: Its range of the batch in each step.
     """
 
-    def __init__(self, job, checkpoint, *, spec=None, origin="initial", timeout=600, min_nodes=1, saves_every=5):
+    def __init__(self, job, *, is_main=False, checkpoint=(), spec=None, timeout=600, min_nodes=1, **options):
         self._job = job
         self.id = job.new_id()
+        self.is_main = is_main
         self.outcome = None
         self.is_leaving = False
+        self.error = None
+        self.is_disk_full = False
         self.checkpoint = checkpoint
-        self.model = checkpoint.model if checkpoint else ()
+        self.model = checkpoint
+        self.shares = {}
+        self.sample_seconds = options.pop("sample_seconds", lambda: 0.01)
         self._spec = spec or job.spec
-        self._saves_every = saves_every
+        self._meter = SpeedMeter()
+        self._activity = Activity.WAITING
+        self._hang = (0.0, Activity.COMPUTING)
         self._frozen_until = 0.0
         self._connected_since = job.now
-        self._entry = None
         self._payload = lambda: None
         self._next_heartbeat = 0.0
-        self.heard = {}
-        self.messages = []
-        self.peers = Peers(self, Member(id=self.id, name=self.id))
-        self.peers.update(step=len(self.model), is_exact=checkpoint.is_exact if checkpoint else True)
-        self.peers.update(is_evicted=checkpoint is not None and checkpoint.is_evicted)
-        self.protocol = Participant(
-            self,
-            self.peers,
-            self._spec,
-            origin=job.new_id() if checkpoint else origin,
-            is_resumed=checkpoint is not None,
-            saved=checkpoint and checkpoint.record,
-            saved_by=checkpoint and checkpoint.node_id,
-            timeout=timeout,
-            min_nodes=min_nodes,
-            server_id=job.server_id,
-            clock=lambda: job.now,
-            new_id=job.new_id,
-        )
+        self.heard = {"main": {}, "node": {}}
+
+        catches_up = options.pop("catches_up", False)
+        node = Member(id=self.id, name=self.id, **options)
+        origin = None if checkpoint else "initial"
+        shared = {"timeout": timeout, "clock": lambda: job.now}
+        transport = _Transport(self)
+        if is_main:
+            self.protocol = Coordinator(
+                transport,
+                node,
+                self._spec,
+                step=len(checkpoint),
+                origin=origin,
+                min_nodes=min_nodes,
+                new_id=job.new_id,
+                **shared,
+            )
+        else:
+            self.protocol = Participant(transport, node, **shared)
+            self.protocol.begin(node, self._spec, origin)
+            self.protocol.can_catch_up = catches_up
         self._program = self._main()
 
     # --- faults ---
 
     def kill(self):
-        self.outcome = "killed"
+        self._end("killed")
+
+    def hang(self, seconds, activity=Activity.COMPUTING):
+        """Stop the loop, but not the threads that send heartbeats."""
+        self._hang = (self._job.now + seconds, activity)
 
     def freeze(self, seconds):
         self._frozen_until = self._job.now + seconds
@@ -164,150 +182,174 @@ class SimulatedNode:
 
     def disconnect(self, seconds):
         self._connected_since = max(self._connected_since, self._job.now + seconds)
-        self._entry = None
+
+    @property
+    def connected_seconds(self):
+        return self._job.now - max(self._connected_since, self._job.server_returns)
 
     @property
     def is_connected(self):
-        return self.outcome is None and self._job.now >= self._connected_since
+        return self.outcome is None and self.connected_seconds >= 0
 
     def tick(self):
         job = self._job
-        if job.now < self._frozen_until:
+        if job.now < self._frozen_until or self.outcome is not None:
             return
-        if self.is_connected and not job.is_unlucky():
-            self._entry = job.log[-1]
+        hang_end, hang_activity = self._hang
         if job.now >= self._next_heartbeat:
-            self.set_heartbeat(self._payload)
-        next(self._program, None)
+            self.protocol.tick(hang_activity if job.now < hang_end else self._activity)
+            self.send_heartbeat(self._payload)
+            self._next_heartbeat = job.now + 0.5
+        if job.now >= hang_end:
+            next(self._program, None)
+        if self.is_main:
+            self._note_events()
 
-    # --- the transport ---
+    def _note_events(self):
+        for event in self.protocol.latest.events:
+            self._job.events[self.id, event.number] = event
 
-    def read(self):
-        return self._entry
-
-    def compare_and_set(self, value, revision):
-        job = self._job
-        if not self.is_connected or job.is_unlucky():
-            return False
-        if job.is_unlucky():
-            job.delay(lambda: job.write(value, revision))
-            return False
-        if not job.write(value, revision) or job.is_unlucky():
-            return False
-        self._entry = job.log[-1]
-        return True
-
-    def set_heartbeat(self, payload):
+    def send_heartbeat(self, payload):
         self._payload = payload
-        self._next_heartbeat = self._job.now + 0.5
-        if self.is_connected and (data := payload()):
-            for node in self._job.running:
-                if node.is_connected and not self._job.is_unlucky():
-                    node.heard[self.id] = (data, self._job.now)
-
-    def heartbeats(self):
-        return {address: PeerHeartbeat(data, self._job.now - time) for address, (data, time) in self.heard.items()}
-
-    def listening_seconds(self):
-        return max(0.0, self._job.now - self._connected_since)
-
-    def send(self, address, payload):
-        receiver = self._job.nodes[address]
-        if self._job.is_unlucky():
-            self._job.delay(lambda: receiver.messages.append(payload))
-        elif self.is_connected and receiver.is_connected and not self._job.is_unlucky():
-            receiver.messages.append(payload)
-
-    def receive(self):
-        messages = self.messages
-        self.messages = []
-        return messages
+        data = payload() if self.is_connected and hasattr(self, "protocol") else None
+        for node in self._job.running if data else ():
+            if node is not self and node.is_connected and (self.is_main or node.is_main):
+                heard = node.heard["main" if self.is_main else "node"]
+                self._job.deliver(lambda heard=heard: heard.update({self.id: (data, self._job.now)}))
 
     # --- the loop ---
 
     def _main(self):
+        error = None
         try:
             outcome = yield from self._train()
-        except (JobLostError, NodeRefusedError) as error:
-            outcome = error
-        while not self.protocol.poll_leave():
-            yield
-        if self.protocol.has_joined and outcome != "finished":
-            yield from self._save()
+        except (JobLostError, NodeRefusedError, OSError) as raised:
+            outcome = raised
+            error = str(raised)
+        self.protocol.leave(error)
+        self._save()
+        self._end(outcome)
+
+    def _end(self, outcome):
         self.outcome = outcome
+        self._job.running.remove(self)
 
     def _train(self):
         while not self.is_leaving:
-            is_finishing = len(self.model) >= self._spec.steps
+            record = self.protocol.record
+            is_finishing = len(self.model) >= (self._spec if record is None else record.spec).steps
             action = self.protocol.poll_step(is_finishing=is_finishing)
-            self.peers.update(is_paused=action == "pause")
-            if action == "download":
-                self._download()
-            elif action in ("train", "end"):
-                self._job.check_model(self.protocol.record.state, self.model)
-                if action == "end":
-                    return "finished"
+            if action in ("train", "end"):
+                self._job.check_model(self.protocol.record.state_id, self.model)
+            if action in ("end", "quit"):
+                return "finished" if action == "end" else "left"
+            if action == "train":
                 yield from self._finish() if is_finishing else self._step()
+                continue
+            if action == "download" or (action == "wait" and not self.is_main and self.protocol.can_catch_up):
+                self._download()
+            elif action == "stand by":
+                yield from self._stand_by()
             yield
         return "left"
 
+    def _stand_by(self):
+        while not self.protocol.poll_standby() and not self.is_leaving:
+            yield
+        self._meter.skip(max(1, self.protocol.latest.step - len(self.model)))
+        self.protocol.node = self.protocol.node.replace(speed=self._meter.speed)
+
     def _download(self):
-        for member in self.protocol.latest.members:
-            donor = self._job.nodes[member.id]
-            if donor.is_connected and donor.peers.own.is_paused:
-                self._set_model(donor.model)
-                self.protocol.adopt(donor.protocol.record)
-                return
+        if self.protocol.latest is None:
+            return
+        main = self._job.nodes[self.protocol.latest.main_id]
+        record = main.protocol.record
+        if main.is_connected and self.is_connected and record is not None and len(main.model) == record.step:
+            self._set_model(main.model)
+            self.protocol.adopt(record)
 
     def _step(self):
-        member = self.protocol.record.member(self.id)
-        samples = tuple(range(member.start, member.stop))
-        share = (member.start, member.stop) if self._spec.repeats_steps else None
         step = len(self.model)
-        yield
-        while (yield from _poll(self.protocol.poll_round, f"step {step}", share)) == "exchange":
-            update = yield from self._exchange(samples)
-            if update is None:
-                continue
-            if (yield from _poll(self.protocol.poll_commit, Report(samples=len(samples)), step + 1)) == "apply":
-                assert any(record.state.id == update.round_id for record in reversed(self._job.written))
+        share = self.protocol.record.share(self.id, step)
+        self.shares[step] = share
+        yield from self._compute(len(share))
+        report = Report(samples=len(share), job_samples=BATCH, speed=self._meter.speed)
+        required_share = share if self._spec.repeats_steps else None
+        while (yield from _poll(self.protocol.poll_round, f"step {step}", required_share)) == "exchange":
+            update = yield from self._exchange(share)
+            if update is not None and (yield from _poll(self.protocol.poll_commit, report, step + 1)) == "apply":
+                if self.is_main:
+                    self._job.commits.add(update.round_id)
+                assert update.round_id in self._job.commits, "a node has applied a round that was not committed"
                 break
         else:
             if self._spec.repeats_steps:
                 return
-            update = Update(None, samples)
-            self.peers.update(is_exact=False)
+            assert not self.is_main, "the main node has dropped out"
+            update = Update(None, tuple(share))
         self._set_model((*self.model, update))
-        if self._saves_every and len(self.model) % self._saves_every == 0:
-            yield from self._save()
+        if len(self.model) % 5 == 0:
+            self._save()
 
-    def _exchange(self, samples):
+    def _compute(self, num_samples):
+        seconds = num_samples * self.sample_seconds()
+        end = self._job.now + seconds
+        self._activity = Activity.COMPUTING
+        yield
+        while self._job.now < end:
+            yield
+        self._activity = Activity.WAITING
+        self._meter.add(num_samples, seconds)
+        if self.error is not None:
+            raise self.error
+
+    def _exchange(self, share):
         record = self.protocol.record
         received = self._job.contributions.setdefault(record.round_id, {})
         assert self.id not in received, "a node has run the same round twice"
-        received[self.id] = (self.model, samples)
-        while not all(member.id in received for member in record.members):
-            if not self.is_connected or self.protocol.reason_to_abort(record):
-                self.protocol.fail_round()
+        received[self.id] = (self.model, share)
+        members = [self._job.nodes[member.id] for member in record.members]
+        while len(members) > 1 and not all(member.id in received and member.is_connected for member in members):
+            if self.protocol.reason_to_abort(record):
+                self.protocol.abandon_round()
                 return None
             yield
-        assert all(model == self.model for model, _ in received.values()), "a member has computed on stale weights"
-        return Update(record.round_id, tuple(sorted(sample for _, part in received.values() for sample in part)))
+        assert all(model is self.model or model == self.model for model, _ in received.values()), "stale weights"
+        samples = sorted(sample for _, part in received.values() for sample in part)
+        return Update(record.round_id, tuple(samples))
 
     def _finish(self):
-        if (yield from _poll(self.protocol.poll_round, FINISH)) == "exchange":
+        if (yield from _poll(self.protocol.poll_round, "finish")) == "exchange":
             yield from _poll(self.protocol.poll_commit, Report(), len(self.model), ends_job=True)
+        yield
 
     def _set_model(self, model):
         self.model = model
-        self.peers.update(step=len(model))
+        self.protocol.step = len(model)
 
     def _save(self):
-        self.checkpoint = Checkpoint(
-            self.model, self.protocol.record, self.peers.own.is_exact, self.peers.own.is_evicted, self.id
-        )
-        while not self.protocol.poll_checkpoint():
-            yield
+        if self.is_main and not self.is_disk_full:
+            self.checkpoint = self.model
+
+
+class _Transport:
+    def __init__(self, node):
+        self._node = node
+        self.set_heartbeat = node.send_heartbeat
+
+    @property
+    def error(self):
+        return None if self._node.is_connected else "no answer"
+
+    def check(self):
+        pass
+
+    def heartbeats(self, sender):
+        now = self._node._job.now
+        return {address: PeerHeartbeat(data, now - time) for address, (data, time) in self._node.heard[sender].items()}
+
+    def listening_seconds(self):
+        return max(0.0, self._node.connected_seconds)
 
 
 def _poll(method, *arguments, **options):

@@ -1,414 +1,409 @@
 """The round protocol under seeded faults, without a server. `SimulatedJob` checks invariants in every round."""
 
 import itertools
-import random
-from dataclasses import replace
+import json
 
 import pytest
 
+import geartrain as gt
 from geartrain.common.errors import NodeRefusedError
-from geartrain.common.job_record import State
-from geartrain.elastic.presence import SILENCE_SECONDS
-from geartrain.elastic.protocol import LONG_WAIT_SECONDS, SHORT_WAIT_SECONDS, JobLostError
+from geartrain.common.job_record import JobPhase
+from geartrain.elastic.heartbeat import PROTOCOL_VERSION, SILENCE_SECONDS
+from geartrain.elastic.presence import Activity
+from geartrain.elastic.protocol import JobLostError
+from geartrain.elastic.rules import MIN_DEADLINE_SECONDS
+from geartrain.elastic.standby import FIRST_BACKOFF_SECONDS
 from tests.elastic.simulated_job import BATCH, SimulatedJob
 
-NODE_FAULTS = ["kill", "replace", "leave", "freeze", "disconnect"]
-ALL_FAULTS = [*NODE_FAULTS, "lose writes", "lose store", "kill all"]
-WHOLE_STORE = 10**9
+NODE_FAULTS = ["kill", "leave", "raise", "hang", "freeze", "disconnect", "fill disk"]
+ALL_FAULTS = [*NODE_FAULTS, "lose server"]
+STEPS = 120
 
 
-def train_to(job, node, step):
-    return job.run_until(lambda: len(node.model) >= step)
+def train_to(job, node, step, limit=300):
+    return job.run_until(lambda: len(node.model) >= step, limit)
 
 
-def stop(job, node):
-    node.is_leaving = True
-    job.run_until(lambda: node.outcome == "left")
-    return node.checkpoint
+def train_more(job, steps):
+    return train_to(job, job.main, len(job.main.model) + steps)
 
 
-def event_kinds(job):
-    return {event.kind for record in job.written for event in record.events}
+def start_together(job, num_others=1, **options):
+    main = job.start_main(**options)
+    others = [job.start(**options) for _ in range(num_others)]
+    job.run_until(lambda: all(len(node.model) >= 4 for node in [main, *others]))
+    return main, *others
 
 
 def inject(job, fault, victim):
-    if fault in ("kill", "replace"):
+    seconds = job.random.uniform(1, 12)
+    if fault == "hang":
+        victim.hang(5 * seconds)
+    elif fault == "freeze":
+        victim.freeze(seconds)
+    elif fault == "disconnect":
+        victim.disconnect(seconds)
+    elif fault == "lose server":
+        job.lose_server(seconds)
+    elif fault == "fill disk" and victim.is_main:  # its checkpoints fail, so a restart goes far back
+        victim.is_disk_full = True
+    else:
+        end_and_restart(job, fault, victim)
+
+
+def end_and_restart(job, fault, victim):
+    if fault == "kill":
         victim.kill()
-        has_other_checkpoint = any(node.checkpoint for node in job.running)
-        job.start(None if fault == "replace" and has_other_checkpoint else victim.checkpoint)
     elif fault == "leave":
         victim.is_leaving = True
-        job.run_until(lambda: victim.outcome is not None)
-        job.start(victim.checkpoint)
-    elif fault == "freeze":
-        victim.freeze(job.random.uniform(1, 12))
-    elif fault == "disconnect":
-        victim.disconnect(job.random.uniform(1, 12))
-    elif fault == "kill all":
-        for node in job.running:
-            inject(job, "kill", node)
     else:
-        job.restart_server(WHOLE_STORE if fault == "lose store" else job.random.randint(1, 4))
+        victim.error = OSError("no space left on device" if fault == "fill disk" else "unreadable sample")
+    if not victim.is_main:
+        job.start(catches_up=job.random.random() < 0.3)
+        return
+    job.run_until(lambda: victim.outcome is not None)
+    if victim.outcome != "finished":
+        main = job.start_main(checkpoint=victim.checkpoint)
+        train_more(job, 1)
+        assert main.model[:-1] == victim.checkpoint
 
 
-def run_with_faults(seed, faults, *, spares_a_node):
-    job = SimulatedJob(seed, steps=40, repeats_steps=seed % 2 == 0, noise=0.05)
-    nodes = [job.start() for _ in range(3)]
-    job.run_until(lambda: all(node.checkpoint for node in nodes))
-    for _ in range(10):
-        if max(len(node.model) for node in job.nodes.values()) < 30:
-            victims = job.running[1:] if spares_a_node else job.running
+def run_with_faults(seed, faults, *, spares_main):
+    """Return the job, and the longest time between two steps of its main node."""
+    job = SimulatedJob(seed, steps=STEPS, repeats_steps=seed % 2 == 0, noise=0.05)
+    start_together(job, 2)
+    step_times = {}
+
+    def is_time(end):
+        step_times.setdefault((job.main.id, len(job.main.model)), job.now)
+        return job.now >= end
+
+    for _ in range(14):
+        victims = [node for node in job.running if not (spares_main and node.is_main)]
+        if len(job.main.model) < STEPS - 30:
             inject(job, job.random.choice(faults), job.random.choice(victims))
-            job.run(job.random.uniform(0, 9))
-    job.run_until(lambda: not job.running)
+            end = job.now + job.random.uniform(0, 6)
+            job.run_until(lambda end=end: is_time(end))
+    job.run_until(lambda: is_time(0) and job.main.outcome is not None)
+    job.run(70)
 
-    [model] = {node.model for node in job.nodes.values() if node.outcome == "finished"}
-    assert len(model) == 40
-    assert not any(isinstance(node.outcome, JobLostError) for node in job.nodes.values())
-    assert job.record.job_id == job.written[0].job_id
+    model = job.main.model
+    assert (job.main.outcome, len(model)) == ("finished", STEPS)
+    assert {node.model for node in job.nodes.values() if node.outcome == "finished"} == {model}
+    assert all(update.round_id in job.commits for update in model)
+    assert all(len(set(update.samples)) == len(update.samples) for update in model), "a sample has counted twice"
     if job.spec.repeats_steps:
         assert {update.samples for update in model} == {tuple(range(BATCH))}
-    return job, model
-
-
-@pytest.mark.parametrize("seed", range(6))
-def test_no_commit_is_lost_while_one_node_and_the_store_survive(seed):
-    job, model = run_with_faults(seed, NODE_FAULTS, spares_a_node=True)
-    states = list(dict.fromkeys(record.state for record in job.written))
-    assert [state.id for state in states[1:-1]] == [update.round_id for update in model]
-    assert all(later.descends_from(earlier) for earlier, later in itertools.pairwise(states))
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_the_job_ends_with_one_model_after_any_faults(seed):
-    run_with_faults(seed, ALL_FAULTS, spares_a_node=False)
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_ancestry_matches_the_full_history(seed):
-    generator = random.Random(seed)
-    histories = {State(id="root"): ["root"]}
-    continued = set()
-    for index in range(40):
-        parent = generator.choice(list(histories)[-4:])
-        child = parent.child(f"s{index}", starts_branch=parent in continued or generator.random() < 0.3)
-        continued.add(parent)
-        histories[child] = [*histories[parent], child.id]
-    for one, other in itertools.product(histories, repeat=2):
-        assert one.common_index(other) == len(set(histories[one]) & set(histories[other])) - 1
-        assert one.descends_from(other) == (other.id in histories[one][:-1])
-
-
-@pytest.mark.parametrize("victim", [0, 1])
-def test_a_failure_pauses_the_job_for_less_than_ten_seconds(victim):
-    job = SimulatedJob()
-    nodes = [job.start(), job.start()]
-    train_to(job, nodes[0], 3)
-    nodes.pop(victim).kill()
-    assert train_to(job, nodes[0], job.record.step + 2) < 10
-
-
-def test_a_node_that_leaves_is_not_waited_for():
-    job = SimulatedJob()
-    staying = job.start()
-    leaving = job.start()
-    train_to(job, staying, 3)
-    stop(job, leaving)
-    assert train_to(job, staying, job.record.step + 2) < SILENCE_SECONDS
-    assert event_kinds(job) == {"joined", "left"}
-
-
-@pytest.mark.parametrize("lost_writes", [3, WHOLE_STORE])
-def test_running_nodes_restore_the_store(lost_writes):
-    job = SimulatedJob()
-    node = job.start()
-    job.start()
-    train_to(job, node, 8)
-    before = node.model
-    job.restart_server(lost_writes)
-    train_to(job, node, 12)
-    assert node.model[:8] == before
-
-
-@pytest.mark.parametrize("is_restarted", [False, True])
-def test_a_blank_node_that_finds_the_store_empty_yields_to_the_job(is_restarted):
-    job = SimulatedJob()
-    node = job.start()
-    train_to(job, node, 8)
-    before = node.model
-    checkpoint = stop(job, node) if is_restarted else None
-    job.restart_server(WHOLE_STORE)
-    node.disconnect(5)
-    blank = job.start()
-    train_to(job, blank, 1)
-    if is_restarted:
-        job.start(checkpoint)
-    train_to(job, blank, 12)
-    assert blank.model[:8] == before
-
-
-def test_the_newest_checkpoint_restores_a_lost_store():
-    job = SimulatedJob()
-    first = job.start()
-    second = job.start()
-    train_to(job, first, 3)
-    older = stop(job, first)
-    train_to(job, second, 8)
-    newer = stop(job, second)
-    job.restart_server(WHOLE_STORE)
-    early = job.start(older)
-    job.start()
-    job.run(SHORT_WAIT_SECONDS / 2)
-    job.start(newer)
-    train_to(job, early, 12)
-    assert early.model[: len(newer.model)] == newer.model
-
-
-def test_a_blank_node_waits_for_a_saved_state():
-    job = SimulatedJob()
-    node = job.start(saves_every=0)
-    train_to(job, node, 3)
-    checkpoint = stop(job, node)
-    blank = job.start()
-    impatient = job.start(timeout=20)
-    job.run(2 * LONG_WAIT_SECONDS)
-    assert blank.model == ()
-    assert isinstance(impatient.outcome, JobLostError)
-    job.start(checkpoint)
-    train_to(job, blank, 6)
-    assert blank.model[: len(checkpoint.model)] == checkpoint.model
-
-
-@pytest.mark.parametrize(("saves_every", "kept"), [(5, 5), (0, 0)])
-def test_a_lost_state_is_replaced_by_its_newest_ancestor(saves_every, kept):
-    job = SimulatedJob()
-    node = job.start(saves_every=saves_every)
-    train_to(job, node, 8)
-    node.kill()
-    blank = job.start()
-    job.start(node.checkpoint)
-    assert train_to(job, blank, 9) > SHORT_WAIT_SECONDS
-    assert len(set(blank.model) & set(node.model)) == kept
-    [event] = [event for event in job.record.events if event.kind == "rolled back"]
-    assert f"{kept + 1} to 8" in event.detail
-
-
-def test_a_checkpoint_of_an_abandoned_branch_neither_wins_nor_is_overwritten():
-    job = SimulatedJob()
-    node = job.start()
-    train_to(job, node, 6)
-    older = node.checkpoint
-    train_to(job, node, 20)
-    newer = stop(job, node)
-    current = job.start(older)
-    train_to(job, current, 7)
-    late = job.start(newer)
-    train_to(job, current, 10)
-    assert isinstance(late.outcome, NodeRefusedError)
-    assert late.checkpoint is newer
-
-
-def evict(job, node):
-    """Return the node's checkpoint, which has corrupt weights."""
-    record = job.record.without(node.id).with_event("evicted", node.peers.own.node, job.now)
-    job.write(record.replace(round_id=job.new_id()).encode(), job.log[-1].revision)
-    job.run_until(lambda: node.outcome is not None)
-    return replace(node.checkpoint, model=("corrupt",) * len(node.model))
-
-
-@pytest.mark.parametrize("lost_writes", [0, WHOLE_STORE])
-def test_the_job_prefers_an_older_checkpoint_to_that_of_an_evicted_node(lost_writes):
-    job = SimulatedJob()
-    healthy = job.start()
-    faulty = job.start()
-    train_to(job, faulty, 8)
-    healthy.kill()
-    checkpoint = evict(job, faulty)
-    job.restart_server(lost_writes)
-    resumed = job.start(checkpoint)
-    job.run(2 * LONG_WAIT_SECONDS)
-    assert not resumed.protocol.has_joined
-    job.start(healthy.checkpoint)
-    train_to(job, resumed, 12)
-    assert resumed.model[:5] == healthy.checkpoint.model
-    assert not resumed.checkpoint.is_evicted
-
-
-def test_a_checkpoint_from_before_an_eviction_is_not_trusted_either():
-    job = SimulatedJob()
-    healthy = job.start()
-    faulty = job.start(saves_every=1)
-    train_to(job, faulty, 8)
-    earlier = replace(faulty.checkpoint, model=("corrupt",) * 8)
-    healthy.kill()
-    evict(job, faulty)
-    resumed = job.start(earlier)
-    job.start(healthy.checkpoint)
-    train_to(job, resumed, 12)
-    assert resumed.model[:5] == healthy.checkpoint.model
-
-
-@pytest.mark.parametrize(("outage", "is_rolled_back"), [(100, False), (1000, True)])
-def test_a_stale_node_takes_over_only_once_a_lost_member_cannot_return(outage, is_rolled_back):
-    job = SimulatedJob()
-    member = job.start(saves_every=0, timeout=150)
-    stale = job.start(saves_every=0, timeout=150)
-    train_to(job, stale, 3)
-    stale.freeze(30)
-    job.run(29)
-    member.disconnect(outage)
-    before = member.model
-    train_to(job, stale, len(before) + 2)
-    assert (stale.model[: len(before)] != before) == is_rolled_back
-
-
-def test_a_job_is_never_restored_over_its_successor_however_many_steps_it_has():
-    job = SimulatedJob()
-    node = job.start()
-    train_to(job, node, 8)
-    checkpoint = stop(job, node)
-    job.restart_server(WHOLE_STORE)
-    blank = job.start()
-    train_to(job, blank, 2)
-    abandoned = stop(job, blank)
-    resumed = job.start(checkpoint)
-    train_to(job, resumed, 10)
-    late = job.start(replace(abandoned, record=abandoned.record.replace(step=500)))
-    train_to(job, resumed, 15)
-    assert isinstance(late.outcome, NodeRefusedError)
-    assert job.record.job_id == checkpoint.record.job_id
-
-
-def test_a_blank_node_that_has_overtaken_a_job_does_not_overwrite_its_checkpoints():
-    job = SimulatedJob()
-    node = job.start()
-    train_to(job, node, 8)
-    before = node.model
-    job.restart_server(WHOLE_STORE)
-    node.disconnect(40)
-    job.start()
-    job.run_until(lambda: node.outcome is not None)
-    assert isinstance(node.outcome, NodeRefusedError)
-    assert node.checkpoint.model == before
-
-
-def test_the_checkpoint_of_an_evicted_node_starts_no_new_job():
-    job = SimulatedJob()
-    faulty = job.start()
-    train_to(job, faulty, 3)
-    checkpoint = evict(job, faulty)
-    job.restart_server(WHOLE_STORE)
-    resumed = job.start(checkpoint, spec=job.spec.replace(strategy="diloco"))
-    job.run(5)
-    assert isinstance(resumed.outcome, NodeRefusedError)
-
-
-@pytest.mark.parametrize("does_member_return", [True, False])
-def test_a_running_node_with_a_stale_state_waits_for_a_newer_checkpoint(does_member_return):
-    job = SimulatedJob()
-    member = job.start()
-    stale = job.start(timeout=3 * LONG_WAIT_SECONDS)
-    train_to(job, stale, 3)
-    stale.freeze(30)  # as on standby, it is out of the job and keeps its state
-    train_to(job, member, 12)
-    checkpoint = stop(job, member)
-    job.run(2 * LONG_WAIT_SECONDS)
-    assert "rolled back" not in event_kinds(job)
-    if not does_member_return:
-        job.run_until(lambda: isinstance(stale.outcome, JobLostError))
-        checkpoint = stale.checkpoint
-    resumed = job.start(checkpoint)
-    train_to(job, resumed, len(checkpoint.model) + 2)
-    assert resumed.model[: len(checkpoint.model)] == checkpoint.model
-    assert job.record.checkpoint_step <= job.record.step
+    return job, max(later - earlier for earlier, later in itertools.pairwise(step_times.values()))
 
 
 @pytest.mark.parametrize(
-    ("changes", "advice"),
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(4, 12))]
+)
+def test_no_fault_of_another_node_or_the_server_costs_the_main_node_a_commit_or_more_than_a_deadline(seed):
+    job, longest_pause = run_with_faults(seed, ALL_FAULTS, spares_main=True)
+    assert job.record.num_commits == STEPS + 1
+    assert job.record.dropped_samples == sum(BATCH - len(update.samples) for update in job.main.model)
+    assert (
+        longest_pause < 2 * MIN_DEADLINE_SECONDS + 4 * SILENCE_SECONDS
+    )  # one node may hang while it waits for another
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(4, 16))]
+)
+def test_the_job_ends_with_one_model_after_any_faults(seed):
+    run_with_faults(seed, ALL_FAULTS, spares_main=False)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("step_seconds", "num_rounds"), [(0.1, 9700), (3, 280), (40, 20)])
+def test_no_node_is_removed_in_ten_thousand_healthy_rounds(step_seconds, num_rounds):
+    job = SimulatedJob(noise=0.02, max_delay=1.0)
+
+    def jittery(slowness):
+        def sample_seconds():
+            stall = job.random.uniform(0, 20) if job.random.random() < 0.001 else 0.0  # as from a file server
+            return slowness * 2 * step_seconds * job.random.lognormvariate(0, 0.25) / BATCH + stall / BATCH
+
+        return sample_seconds
+
+    main = job.start_main(sample_seconds=jittery(1))
+    other = job.start(sample_seconds=jittery(2))
+    while len(main.model) < num_rounds:
+        train_more(job, 1)
+        job.contributions.clear()
+    assert job.event_kinds() == ["joined", "joined"]
+    assert len(other.shares) >= num_rounds - 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "kind", "longest_pause"),
     [
-        ({"recipe": {"checksum of the dataset, field 0": "1"}}, ["seed"]),
-        ({"recipe": {"length of train_data": "1"}}, ["seed"]),
-        ({"steps": 7}, ["new folder"]),
-        ({"batch": 7}, []),
+        ("leave", "left", 2),
+        ("raise", "left", 2),
+        ("kill", "failed", SILENCE_SECONDS + 2),
+        ("lose server", "failed", SILENCE_SECONDS + 2),
+        ("hang", "late", 35),
     ],
 )
-def test_the_advice_of_a_refusal_fits_the_difference(changes, advice):
+@pytest.mark.parametrize("repeats_steps", [True, False])
+def test_the_pause_after_a_fault(fault, kind, longest_pause, repeats_steps):
+    job = SimulatedJob(repeats_steps=repeats_steps)
+    _, healthy, victim = start_together(job, 2)
+    victim.is_leaving = fault == "leave"
+    victim.error = OSError("unreadable sample") if fault == "raise" else None
+    if fault == "kill":
+        victim.kill()
+    elif fault == "hang":
+        victim.hang(1000)
+    elif fault == "lose server":
+        job.lose_server(1000)
+    assert train_more(job, 2) < longest_pause + 1
+    assert job.event_kinds(victim) == ["joined", kind]
+    assert (job.record.member(healthy.id) is None) == (fault == "lose server")
+    assert (job.record.events[-1].detail == "unreadable sample") == (fault == "raise")
+
+
+def test_a_node_that_is_late_again_and_again_waits_twice_as_long_each_time():
     job = SimulatedJob()
-    train_to(job, job.start(), 2)
-    stranger = job.start(spec=job.spec.replace(**changes))
-    job.run_until(lambda: stranger.outcome is not None)
-    assert [words for words in ("seed", "new folder") if words in str(stranger.outcome)] == advice
+    main, other = start_together(job)
+    main.sample_seconds = other.sample_seconds = lambda: 0.1
+    absences = []
+    for _ in range(3):
+        other.hang(MIN_DEADLINE_SECONDS + 10)
+        job.run_until(lambda: job.record.member(other.id) is None)
+        absences.append(job.run_until(lambda: job.record.member(other.id) is not None))
+    assert absences == pytest.approx([FIRST_BACKOFF_SECONDS * factor for factor in (1, 2, 4)], abs=6)
 
 
-@pytest.mark.parametrize("difference", ["lineage", "strategy", "batch", "steps"])
-def test_a_node_of_another_training_is_refused(difference):
+def test_announced_work_is_waited_for_and_both_nodes_name_it():
     job = SimulatedJob()
-    node = job.start()
-    train_to(job, node, 3)
-    if difference == "lineage":
-        earlier = SimulatedJob(seed=1)
-        earlier.new_id()
-        old = earlier.start()
-        train_to(earlier, old, 20)
-        stranger = job.start(stop(earlier, old))
-    else:
-        value = "diloco" if difference == "strategy" else 7
-        stranger = job.start(spec=job.spec.replace(**{difference: value}))
-    train_to(job, node, 8)
-    assert isinstance(stranger.outcome, NodeRefusedError)
-    assert difference in str(stranger.outcome)
-    assert [event.node_id for event in job.record.events] == [node.id]
+    main, other, busy = start_together(job, 2)
+    busy.hang(100, Activity.BUSY)
+    job.run(40)
+    assert busy.id in main.protocol.notice
+    assert busy.id in other.protocol.notice
+    assert train_more(job, 2) > 55
+    assert set(job.event_kinds()) == {"joined"}
+    job.run(1)
+    assert main.protocol.notice is other.protocol.notice is None
 
 
-def test_a_job_that_never_took_a_step_can_be_started_with_other_options():
+@pytest.mark.parametrize("fault", ["hang", "freeze"])
+def test_the_others_are_not_blamed_for_a_pause_of_the_main_node(fault):
     job = SimulatedJob()
-    first = job.start(min_nodes=2)
-    job.run(10)
-    assert first.model == ()
+    main, other = start_together(job)
+    getattr(main, fault)(100)
+    job.run(40)
+    assert main.id in other.protocol.notice
+    train_to(job, other, len(main.model) + 3)
+    assert set(job.event_kinds()) == {"joined"}
+
+
+def test_the_deadline_grows_with_the_expected_time():
+    job = SimulatedJob()
+    _, other = start_together(job, sample_seconds=lambda: 40 / BATCH)  # 20 s for each half
+    other.hang(1000)
+    assert 60 < job.run_until(lambda: job.record.member(other.id) is None) < 100
+
+
+def test_the_main_node_starts_without_a_server_and_the_others_join_later():
+    job = SimulatedJob()
+    job.lose_server(30)
+    main = job.start_main()
+    other = job.start()
+    assert train_to(job, main, 1) < 5
+    job.run(5)
+    assert main.protocol.notice is not None
+    train_to(job, other, 1)
+    train_more(job, 3)
+    assert len(job.record.members) == 2
+
+
+def test_nodes_that_start_together_share_the_first_step():
+    job = SimulatedJob()
+    _, other = start_together(job)
+    assert other.shares[0] == range(BATCH // 2, BATCH)
+
+
+def test_a_node_that_catches_up_makes_nobody_pause():
+    job = SimulatedJob(repeats_steps=False)
+    main = job.start_main(sample_seconds=lambda: 0.1)
+    train_to(job, main, 2)
+    other = job.start(catches_up=True)
+    job.run_until(lambda: job.record.pause_step is not None or any(other.shares.values()))
+    assert job.record.pause_step is None
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_the_others_go_back_with_a_restarted_main_node(is_killed):
+    job = SimulatedJob()
+    first, other = start_together(job)
+    train_to(job, first, 5)
+    first.is_disk_full = True
+    train_to(job, other, 40)
+    end_and_restart(job, "kill" if is_killed else "raise", first)
+    job.run_until(lambda: len(other.model) < 40)
+    train_to(job, other, 45)
+    assert other.model == job.main.model[:45]
+    assert len(set(other.model) & set(first.model)) == 5
+
+
+def test_a_main_node_with_another_recipe_starts_at_once_and_shows_whom_it_refuses():
+    job = SimulatedJob()
+    first, other = start_together(job)
     first.kill()
-    train_to(job, job.start(spec=job.spec.replace(strategy="diloco")), 2)
+    main = job.start_main(checkpoint=first.checkpoint, spec=job.spec.replace(recipe={"lr": "0.5"}))
+    assert train_more(job, 1) < 2
+    job.run(10)
+    assert isinstance(other.outcome, NodeRefusedError)
+    assert (job.event_kinds(other)[-1], "0.5" in main.protocol.latest.events[-1].detail) == ("refused", True)
 
 
-def test_nobody_trains_after_the_end_unless_the_job_is_extended():
-    job = SimulatedJob(steps=10)
-    node = job.start()
-    train_to(job, node, 6)
-    halfway = node.checkpoint
-    job.run_until(lambda: node.outcome == "finished")
-    late = [job.start(), job.start(halfway)]
-    job.run_until(lambda: not job.running)
-    assert [(type(each.outcome), len(each.model)) for each in late] == [(NodeRefusedError, 0), (NodeRefusedError, 5)]
-
-    longer = job.start(node.checkpoint, spec=job.spec.replace(steps=12))
-    job.run_until(lambda: longer.outcome == "finished")
-    assert longer.model[:-2] == node.model
+@pytest.mark.parametrize("seconds_apart", [0, 10])
+def test_a_second_main_node_is_refused_before_its_first_step(seconds_apart):
+    job = SimulatedJob()
+    first = job.start_main()
+    other = job.start()
+    job.run(seconds_apart)
+    second = job.start(is_main=True)
+    train_to(job, other, len(first.model) + 20)
+    assert (type(second.outcome), second.model) == (NodeRefusedError, ())
+    assert set(job.event_kinds()) == {"joined"}
 
 
-@pytest.mark.parametrize(("fault", "seconds"), [("disconnect", 40), ("freeze", 100)])
-def test_a_node_comes_back_after_an_outage_or_any_sleep(fault, seconds):
+def test_a_main_node_that_finds_another_one_after_an_outage_trains_alone_until_that_ends():
+    job = SimulatedJob()
+    first, other = start_together(job)
+    second = job.start(is_main=True)
+    second.disconnect(10)
+    job.run(20)
+    assert (second.outcome, other.protocol.latest.main_id) == (None, first.id)
+    assert first.id in second.protocol.notice
+    first.is_leaving = True
+    job.run_until(lambda: len(second.protocol.latest.members) == 2)
+
+
+@pytest.mark.parametrize(
+    ("header", "message"),
+    [
+        ({"release": "99.0.0", "protocol": PROTOCOL_VERSION}, b"{}"),
+        ({"release": gt.__version__, "protocol": 99, "new field": 1}, b"\xff\n\x00"),
+    ],
+)
+def test_another_version_is_refused_with_both_versions_named(header, message):
+    payload = json.dumps({**header, "node": "newer"}).encode() + b"\n" + message
+    versions = [
+        f"{header['release']} (protocol {header['protocol']})",
+        f"{gt.__version__} (protocol {PROTOCOL_VERSION})",
+    ]
+    job = SimulatedJob()
+    main = job.start_main()
+    main.heard["node"]["newer"] = (payload, 0.0)
+    train_to(job, main, 3)
+    [refusal] = [event for event in job.record.events if event.kind == "refused"]
+    assert all(version in refusal.detail for version in versions)
+
     job = SimulatedJob()
     other = job.start()
-    node = job.start(timeout=60)
-    train_to(job, node, 3)
-    getattr(node, fault)(seconds)
-    job.run(seconds)
-    train_to(job, node, len(other.model) + 3)
+    other.heard["main"]["newer"] = (payload, 0.0)
+    job.run(1)
+    assert all(version in str(other.outcome) for version in versions)
 
 
-def test_a_node_gives_up_after_the_timeout():
+def test_malformed_heartbeats_do_not_stop_the_job():
     job = SimulatedJob()
-    node = job.start(timeout=30)
-    train_to(job, node, 3)
-    node.disconnect(1000)
-    assert 30 <= job.run_until(lambda: isinstance(node.outcome, JobLostError)) < 35
+    nodes = start_together(job)
+    header = nodes[1].heard["main"][job.main.id][0].partition(b"\n")[0]
+    for garbage in [b"\xff", b"{}", header + b'\n{"node": {"id": "a.>", "name": ""}}']:
+        for node, sender in itertools.product(nodes, ["main", "node"]):
+            node.heard[sender]["stranger"] = (garbage, job.now)
+        train_to(job, nodes[1], len(job.main.model) + 2)
 
 
-def test_malformed_values_do_not_stop_the_job():
+@pytest.mark.parametrize(
+    ("changes", "word"),
+    [
+        ({"recipe": {"checksum of the dataset, field 0": "1"}}, "seed"),
+        ({"recipe": {"length of train_data": "1"}}, "seed"),
+        ({"strategy": "diloco"}, "diloco"),
+        ({"batch": 7}, "batch"),
+    ],
+)
+def test_a_node_of_another_training_is_refused_with_the_difference(changes, word):
     job = SimulatedJob()
-    node = job.start()
-    train_to(job, node, 3)
-    for garbage in [b"\xff", b"{}", b'{"node": {"id": "a.>", "name": ""}}']:
-        node.messages.append(garbage)
-        node.heard["stranger"] = (garbage, job.now)
-        job.write(garbage, job.log[-1].revision)
-        train_to(job, node, len(node.model) + 2)
+    job.start_main()
+    stranger = job.start(spec=job.spec.replace(**changes))
+    train_more(job, 5)
+    assert (type(stranger.outcome), word in str(stranger.outcome)) == (NodeRefusedError, True)
+    assert job.event_kinds(stranger) == ["refused"]
+
+
+def test_other_nodes_follow_the_length_of_the_main_node():
+    job = SimulatedJob(steps=10)
+    main = job.start_main()
+    others = [job.start(spec=job.spec.replace(steps=steps)) for steps in (5, 50)]
+    job.run_until(lambda: not job.running)
+    assert [(node.outcome, node.model) for node in others] == [("finished", main.model)] * 2
+    assert train_to(job, job.start_main(spec=job.spec.replace(strategy="diloco")), 1) < 2
+
+
+def test_a_node_without_a_main_node_gives_up_after_the_timeout():
+    job = SimulatedJob()
+    main, other = start_together(job, timeout=30)
+    main.kill()
+    assert 30 <= job.run_until(lambda: isinstance(other.outcome, JobLostError)) < 40
+
+
+def test_the_main_node_waits_for_the_minimum_number_of_nodes_until_the_timeout():
+    job = SimulatedJob()
+    main = job.start_main(min_nodes=2, timeout=30)
+    job.run(20)
+    assert (main.model, job.record.phase) == ((), JobPhase.WAITING)
+    other = job.start()
+    train_to(job, other, 3)
+    other.kill()
+    assert 30 <= job.run_until(lambda: isinstance(main.outcome, JobLostError)) < 40
+
+
+@pytest.mark.parametrize("needs_share", [False, True])
+def test_a_slow_main_node_keeps_the_current_model(needs_share):
+    job = SimulatedJob()
+    main = job.start_main(sample_seconds=lambda: 0.5, needs_share=needs_share)
+    fast = job.start(sample_seconds=lambda: 0.001)
+    train_to(job, fast, 30)
+    assert len(main.shares[25]) == 2 * needs_share
+    fast.kill()
+    train_to(job, main, len(fast.model) + 1)
+    assert main.model[: len(fast.model)] == fast.model
+
+
+def test_a_slow_node_stands_by_and_gets_the_final_model():
+    job = SimulatedJob(steps=60)
+    main = job.start_main()
+    slow = job.start(sample_seconds=lambda: 1.0)
+    job.run_until(lambda: job.record.standby == {slow.id: "slow"})
+    job.run_until(lambda: not job.running)
+    assert (slow.outcome, slow.model) == ("finished", main.model)
+    assert len(slow.shares) < 30
+
+
+def count_changes(node):
+    return sum(one != other for one, other in itertools.pairwise(node.shares.values()))
+
+
+def test_shares_are_even_ignore_jitter_and_follow_a_sustained_change_after_the_prefetched_batches():
+    job = SimulatedJob()
+    main, other = start_together(job, sample_seconds=lambda: 0.01 * job.random.gauss(1, 0.1), prefetch_steps=4)
+    train_to(job, main, 200)
+    assert count_changes(main) == 0
+
+    other.sample_seconds = lambda: 0.02 * job.random.gauss(1, 0.1)
+    job.run_until(lambda: job.record.next_shares_step is not None)
+    planned_step = job.record.next_shares_step
+    assert planned_step == job.record.step + 5 > 210
+    train_to(job, main, 400)
+    assert [len(main.shares[step]) for step in (planned_step - 1, planned_step)] == [12, 16]
+    assert count_changes(main) == count_changes(other) == 1
+    assert {update.samples for update in main.model} == {tuple(range(BATCH))}

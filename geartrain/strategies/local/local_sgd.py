@@ -415,6 +415,7 @@ class _OpenRound:
         kind: What is sent: "gradients" in the warm-up, a fragment's "changes", or its uncompressed "weights".
         phase: The fragment's key.
         due: The step after which the result is needed.
+        is_rejected: See `RoundResult`.
     """
 
     kind: Literal["gradients", "changes", "weights"]
