@@ -19,7 +19,7 @@ from geartrain.common.job_record import JobRecord
 from geartrain.core.elastic import ElasticLoop
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.elastic.node import JobNode
-from geartrain.trainer.loop.elastic_task import ElasticTaskLoop
+from geartrain.trainer.loop.elastic_config import ElasticTaskLoop
 from geartrain.trainer.loop.elastic_work import ElasticWorkSource
 
 

@@ -197,6 +197,9 @@ class SwitchingHooks(StepHooks):
     def skip_step(self, optimizer_step: Callable[[], Any]) -> None:
         self._hooks.skip_step(optimizer_step)
 
+    def discard_gradients(self) -> None:
+        self._hooks.discard_gradients()
+
     def step_metrics(self) -> Mapping[str, float]:
         return self._hooks.step_metrics()
 

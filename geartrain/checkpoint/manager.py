@@ -41,7 +41,7 @@ from geartrain.checkpoint.serialization import (
 )
 from geartrain.checkpoint.writer import CheckpointWriter, Snapshot
 from geartrain.common.compute_accounting import untimed
-from geartrain.common.errors import ConfigurationError, NonFiniteLossError
+from geartrain.common.errors import ConfigurationError, NonFiniteLossError, OutputError
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_no_symlinks, lock_folder, make_folder, wrap_write_errors
 from geartrain.common.written_files import start_record
@@ -189,7 +189,14 @@ class CheckpointManager:
         self._barrier = CheckpointBarrier(ctx)
         self._background = config.background and not ctx.control_plane.has_virtual_clock
         self._writer = CheckpointWriter(
-            ctx, config.folder, config.retention, self._log_checksums, background=self._background, disks=disks
+            ctx,
+            config.folder,
+            config.retention,
+            self._log_checksums,
+            background=self._background,
+            # Ranks with separate disks rely on all of them having the same checkpoints.
+            survives_failures=ctx.node_role.is_elastic and not disks.are_separate,
+            disks=disks,
         )
         self._start_time = self.checkpoint_time if config.resume_time is None else config.resume_time
         self._log_segmenter = LogSegmenter(self._resume_count, self._start_time)
@@ -398,6 +405,8 @@ class CheckpointManager:
         assert self._worker is not None, "`restore` comes first"
         self.wait()  # so that there is never more than one copy of the state
         self._reserve = None
+        if self._writer.take_written():
+            self._unsaved_log = None
         with untimed():
             if ctx.world_size > ctx.num_workers and isinstance(self._worker, HookedWorker):
                 self._worker.step_hooks.wait_for_transfers()  # a server saves its state once the workers are ready
@@ -427,7 +436,6 @@ class CheckpointManager:
             if in_reserve:
                 self._reserve = snapshot
                 return
-            self._unsaved_log = None
             if self._background:
                 self._writer.start(snapshot)
             else:
@@ -462,6 +470,11 @@ class CheckpointManager:
         Raises the error of a checkpoint that failed in the background.
         """
         return {steps: checkpoint_path(self._config.folder, steps) for steps in self._writer.take_committed()}
+
+    @property
+    def failure(self) -> OutputError | None:
+        """Why the last checkpoint of an elastic job could not be written. In other runs, that is raised."""
+        return self._writer.failure
 
     def wait(self) -> None:
         """Wait until this rank has done its part of the checkpoint in the background, and raise its error."""

@@ -35,6 +35,7 @@ from geartrain.checkpoint.files import (
 )
 from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.serialization import STATE_FILE, TENSOR_FILE, write_state
+from geartrain.common.errors import OutputError
 from geartrain.common.output_files import check_claim, claim_folder, wrap_write_errors
 from geartrain.common.storage import is_remote, remove_tree, write_file
 from geartrain.common.written_files import record_files
@@ -77,6 +78,10 @@ class CheckpointWriter:
     Args:
         log_checksums: Those of the log segments from before a resume.
         background: Whether training continues during `write`.
+        survives_failures: Whether a checkpoint that cannot be written is only abandoned, instead of ending the run.
+
+    Attributes:
+        failure: Why this rank could not write the last checkpoint, if it survives that.
     """
 
     def __init__(
@@ -87,6 +92,7 @@ class CheckpointWriter:
         log_checksums: Mapping[str, str],
         *,
         background: bool,
+        survives_failures: bool = False,
         disks: Disks = SHARED_DISK,
     ) -> None:
         self._ctx = ctx
@@ -94,6 +100,9 @@ class CheckpointWriter:
         self._retention = retention
         self._log_checksums = dict(log_checksums)
         self._background = background
+        self._survives_failures = survives_failures
+        self.failure: OutputError | None = None
+        self._has_written = False
         self._barrier = disks.open_barrier(ctx, CHECKPOINT_WRITE_LOG_NAME, poll=background)
         self._all_disks: CheckpointBarrier | None = None
         if disks.are_partial:
@@ -130,6 +139,12 @@ class CheckpointWriter:
             raise self._error
         return [self._committed.popleft() for _ in range(len(self._committed))]
 
+    def take_written(self) -> bool:
+        """Return whether this rank has done its part of a checkpoint since the last call."""
+        has_written = self._has_written
+        self._has_written = False
+        return has_written
+
     def wait(self) -> None:
         """Wait for the write in the background, and raise its error."""
         if self._thread is not None:
@@ -148,11 +163,17 @@ class CheckpointWriter:
     def write(self, snapshot: Snapshot) -> None:
         """Write this rank's files, and commit the checkpoint if it falls to this rank. All ranks must call this."""
         checkpoint = checkpoint_path(self._folder, snapshot.steps)
+        self.failure = None
         try:
             self._write(checkpoint, snapshot)
+            self._has_written = True
         except CheckpointAbandoned:  # the rank that failed reports why
             logger.info("Abandoned the checkpoint %s", checkpoint)
-        except Exception:
+        except Exception as error:
+            if self._survives_failures and isinstance(error, OutputError):
+                self._barrier.abandon(snapshot.steps)
+                self.failure = error
+                return
             if self._background:  # otherwise the error ends the run before anyone has waited for long
                 self._barrier.abandon(snapshot.steps)
                 if self._all_disks is not None:

@@ -25,6 +25,7 @@ from geartrain.core.clock import Clock
 from geartrain.core.control_plane import ControlPlane
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.elastic import ElasticNode
+from geartrain.core.node_role import NodeRole
 from geartrain.core.membership import AllWorkers, Members, Membership, MemberSource, SharedState
 
 if TYPE_CHECKING:
@@ -165,6 +166,18 @@ class Context(ABC):
     def workers_share_machine(self) -> bool:
         """Whether all workers are on one machine, so that they can share tensors and semaphores."""
         return self.on_local_cluster or len(set(self.nodes[: self.num_workers])) == 1
+
+    @property
+    def node_role(self) -> NodeRole:
+        """What this launch is in its job."""
+        if self.elastic is None:
+            return NodeRole.FIXED
+        return NodeRole.MAIN if self.elastic.is_main else NodeRole.HELPER
+
+    @property
+    def node_seed(self) -> int:
+        """The seed for random numbers that must differ between all workers. Every elastic node has a rank 0."""
+        return self.seed if self.elastic is None else self.elastic.seed
 
     @property
     def members_can_change(self) -> bool:

@@ -209,6 +209,10 @@ class StepHooks(Stateful):
         """
         raise NotImplementedError(f"{type(self).__name__} must define skip_step, since its strategy has can_skip_steps")
 
+    def discard_gradients(self) -> None:
+        """Take back what `on_grad_ready` has started, because a task's pass has failed in an elastic job."""
+        return
+
     def step_metrics(self) -> Mapping[str, float]:
         """Return numbers or scalar tensors to log for the step that just ended. Reports show their mean over workers.
 

@@ -81,7 +81,7 @@ class TaskWorker(HookedWorker):
         self._optimizer = optimizer or OptimizerStep(task, model)
         self._backward = TaskBackward(task, model, scaler=self._optimizer.scaler, num_microbatches=num_microbatches)
         self._backward.clock = self._time
-        if ctx.elastic is not None:
+        if ctx.node_role.rejects_nonfinite_updates:
             self._backward.min_loss_scale = MIN_LOSS_SCALE
         self._batch: Batch | None = None  # the current step's batch
         self._batch_weight = 1.0
@@ -187,7 +187,7 @@ class TaskWorker(HookedWorker):
         return super().skip_step()
 
     def discard_step(self) -> None:
-        self._backward.clear_overflows()
+        self._backward.discard()
 
     def _release_gradients(self) -> None:
         self._batch = None

@@ -205,6 +205,12 @@ class HookedWorker(Worker):
         """Forget a step that `RepeatStep` has interrupted."""
         return
 
+    def discard_gradients(self) -> None:
+        """Forget a step whose forward or backward pass has raised an exception, so that it can be run again."""
+        self.step_hooks.discard_gradients()
+        self._optimizer.zero_grad()
+        self.discard_step()
+
     def _time(self) -> float:
         """Return the time if the step is timed, and otherwise 0. Reading the clock waits for the GPU."""
         return 0.0 if self.on_gradients is None else self._ctx.clock.now()

@@ -17,7 +17,7 @@ from geartrain.auto.review import AdaptationLimits, Review
 from geartrain.core.membership import Members
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.backend import Resolution
 from tests.auto.jobs import FAST

@@ -19,7 +19,7 @@ from geartrain.core.task import dry_run, large_model, lazy_storage
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.tasks.causal_lm.task import CausalLM
 from geartrain.tasks.registry import get_task
-from geartrain.trainer.loop.elastic_task import check_can_join
+from geartrain.trainer.loop.elastic_config import check_can_join
 from geartrain.trainer.run.arguments import format_task
 from tests.job_server import start_server
 from tests.tasks.test_causal_lm import random_chats, save_chat_model, write_jsonl

@@ -7,6 +7,7 @@ and the remaining members exchange them again. In an elastic job, a task repeats
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -290,10 +291,21 @@ class DDPHooks(GradientSyncHooks):
         if self._sparse_rows is not None:
             self._sparse_rows.commit(self._loop.optimizer)
 
+    def discard_gradients(self) -> None:
+        self._sync_started = False
+        if not self._started:  # the round stays open, and the other members only wait
+            return
+        self._members = None
+        self._membership.finish_round(False)
+        with suppress(RuntimeError):  # the exchange has been aborted
+            self._reducer.wait()
+        self._reducer.undo_round()
+        self._discard_step()
+
     def _discard_step(self) -> None:
         """Undo what the step has changed outside of the reducer, which has already undone its round."""
         if self._momentum is not None:
-            for velocity, before in zip(self._momentum.velocities, self._velocities_before_step, strict=True):
+            for velocity, before in zip(self._momentum.velocities, self._velocities_before_step, strict=False):
                 velocity.copy_(before)
         self._release_buckets()
 

@@ -29,7 +29,7 @@ from geartrain.reports.figure import FIGURE_WIDTH_PIXELS, Figure
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.runs.backend import ClusterBackend
 from geartrain.strategies.registry import parsable_text
-from geartrain.trainer.loop.elastic_task import check_can_join
+from geartrain.trainer.loop.elastic_config import check_can_join
 from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.preparation import prepare
 

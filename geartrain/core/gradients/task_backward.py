@@ -239,6 +239,12 @@ class TaskBackward(Stateful):
         self.scaler.update(overflowed=bool(overflows) and not nonfinite_losses)
         return self.scaler.overflowed
 
+    def discard(self) -> None:
+        """Forget a step that was interrupted, perhaps between two of its micro-batches."""
+        self._items = 0.0
+        self._samples = 0
+        self.clear_overflows()
+
     def clear_overflows(self) -> None:
         """Forget the overflows of this step."""
         self._overflow_counts = None

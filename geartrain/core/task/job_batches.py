@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task, data_sources
-from geartrain.core.task.sharded_batches import ShardedBatches
+from geartrain.core.task.sharded_batches import PREFETCH_FACTOR, ShardedBatches
 
 
 class JobBatches(Batches):
@@ -27,9 +28,10 @@ class JobBatches(Batches):
         self._task = task
         self._batch = batch
         self._seed = seed
+        self._num_shards = num_shards
         self._step = -1
         self._positions = range(0)
-        self._local_position = 0  # where the selected step begins in a local dataset
+        self._step_start = 0  # where the selected step begins in a local dataset
         self._num_taken = 0  # the global batches that a task's own loader has returned
         self._global_batch: Batch | None = None
         if not task.local_data:
@@ -39,8 +41,12 @@ class JobBatches(Batches):
         size = task.num_train_samples() if "train_data" in data_sources(task) else None
         self.loader = task.batches(shard, num_shards, min(batch, size or batch), seed)
 
-    def select(self, step: int, positions: range) -> None:
-        """Make `take` return these positions of global batch `step`. Call it for every step, also on standby."""
+    def select(self, step: int, positions: range, planned_positions: Callable[[int], range] | None = None) -> None:
+        """Make `take` return these positions of global batch `step`. Call it for every step, also on standby.
+
+        Args:
+            planned_positions: Returns those of a later step, as far as they are known.
+        """
         is_repeated = step == self._step
         self._step = step
         self._positions = positions
@@ -48,12 +54,16 @@ class JobBatches(Batches):
         if not isinstance(loader, ShardedBatches):
             return
         if not self._task.local_data:
-            loader.seek(step, positions)
+            loader.seek(step, positions, planned_positions)
             if not positions:
                 loader.skip()
         elif is_repeated and not loader.source.is_stream:  # a stream might have to be read again from its start
-            loader.next_sample = self._local_position
-        self._local_position = loader.next_sample
+            loader.next_sample = self._step_start
+        self._step_start = loader.next_sample
+
+    def unselect(self) -> None:
+        """Go back to before the selected step, which has failed, so that `state_dict` does not count its samples."""
+        self.select(self._step, self._positions)
 
     def take(self, num_samples: int | None = None) -> Batch:
         assert num_samples is None, "the job decides the number of samples"
@@ -83,6 +93,26 @@ class JobBatches(Batches):
         if not self._task.local_data:
             return None
         return self._task.num_train_samples() or 1
+
+    @property
+    def local_position(self) -> int | None:
+        """How many samples this node has read of its local data, or None if the data is the job's."""
+        if not (self._task.local_data and isinstance(self.loader, ShardedBatches)):
+            return None
+        return self.loader.next_sample * self._num_shards
+
+    @local_position.setter
+    def local_position(self, position: int) -> None:
+        if isinstance(self.loader, ShardedBatches):
+            self.loader.next_sample = position // self._num_shards
+            self._step_start = self.loader.next_sample
+
+    @property
+    def prefetch_steps(self) -> int:
+        """How many steps the loader's processes load ahead."""
+        if self._task.local_data or not isinstance(self.loader, ShardedBatches):
+            return 0
+        return PREFETCH_FACTOR * self.loader.source.loader_workers
 
     @property
     def is_shared_stream(self) -> bool:

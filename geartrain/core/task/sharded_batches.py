@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import logging
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from functools import lru_cache, partial
@@ -30,6 +31,9 @@ from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.stream import StreamPosition, StreamShard, StreamSplit, choose_split
 
 logger = logging.getLogger(__name__)
+
+PREFETCH_FACTOR = 2
+"""The batches that each loader process loads ahead, as in a default `DataLoader`."""
 
 
 class ShardedBatches(Batches):
@@ -73,6 +77,8 @@ class ShardedBatches(Batches):
         self.next_sample = 0
         self._use_loader_workers = False
         self._prefetched: Iterator[Any] | None = None
+        self._requested = deque[tuple[int, range]]()  # what `_prefetched` returns next
+        self._planned_shard: Callable[[int], range] | None = None
         self._order: Iterator[tuple[int, range]] | None = None
         self._first_read: dict[str, Any] | None = None
         self._notes: list[str] = []
@@ -104,10 +110,16 @@ class ShardedBatches(Batches):
         self._shard = range(start, start + sizes[self._rank])
         self._prefetched = None
 
-    def seek(self, index: int, shard: range) -> None:
-        """Make `take()` continue with global batch `index`, and return the positions `shard` of each batch."""
-        if index != self._next_batch or shard != self._shard:
+    def seek(self, index: int, shard: range, planned_shard: Callable[[int], range] | None = None) -> None:
+        """Make `take()` continue with global batch `index`, and return the positions `shard` of each batch.
+
+        Args:
+            planned_shard: Returns the positions that will be asked for in a later batch, which loader processes then
+                prefetch. They are restarted only if the plan was wrong.
+        """
+        if not self._requested or self._requested[0] != (index, shard):
             self._prefetched = None
+        self._planned_shard = planned_shard
         self._next_batch = index
         self._shard = shard
         if not shard and isinstance(self._reader, _IterableDatasetReader):
@@ -200,14 +212,23 @@ class ShardedBatches(Batches):
     def _upcoming_shards(self) -> Iterator[tuple[int, range]]:
         """Return the keys of `BatchReader` for the batch that is being taken, and for all later ones."""
         if self._order is None:
-            return zip(itertools.count(self._next_batch), itertools.repeat(self._shard))
+            return self._planned_shards()
         self._order, later = itertools.tee(self._order)
         return itertools.chain([(self._next_batch, self._shard)], later)
+
+    def _planned_shards(self) -> Iterator[tuple[int, range]]:
+        for index in itertools.count(self._next_batch):
+            shard = self._shard
+            if index > self._next_batch and self._planned_shard is not None:
+                shard = self._planned_shard(index) or shard
+            self._requested.append((index, shard))
+            yield index, shard
 
     def _load_next_shard(self) -> Any:
         if not self._use_loader_workers:
             return self._reader[self._next_batch, self._shard]
         if self._prefetched is None:
+            self._requested.clear()
             worker_init_fn = None
             reader = self._make_reader()  # a new one, since a reader's open stream cannot be sent to a process
             if isinstance(self._reader, _IterableDatasetReader):
@@ -219,6 +240,7 @@ class ShardedBatches(Batches):
                 batch_size=None,
                 sampler=self._upcoming_shards(),
                 num_workers=self.source.loader_workers,
+                prefetch_factor=PREFETCH_FACTOR,
                 # Since Python 3.14 the default pickles the dataset, which fails for a lambda or a notebook's class.
                 multiprocessing_context="fork" if sys.platform == "linux" else None,
                 collate_fn=_identity_collate,
@@ -226,6 +248,8 @@ class ShardedBatches(Batches):
                 generator=torch.Generator(),  # otherwise it draws from the generator that dropout uses
             )
             self._prefetched = iter(loader)
+        if self._order is None:
+            self._requested.popleft()
         loaded = next(self._prefetched)
         if not isinstance(self._reader, _IterableDatasetReader):
             return loaded

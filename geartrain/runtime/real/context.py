@@ -211,7 +211,7 @@ class RealContext(Context):
         with self._lock:
             if purpose not in self._rngs:
                 generator = torch.Generator(self.device)
-                seed = self.seed if self.elastic is None else self.elastic.seed  # every node has a rank 0
+                seed = self.node_seed
                 self._rngs[purpose] = generator.manual_seed(derive_seed(seed, self.rank, purpose))
             return self._rngs[purpose]
 

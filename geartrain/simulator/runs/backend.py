@@ -33,7 +33,7 @@ from geartrain.simulator.runs.engines import EngineFactory, create_engines
 from geartrain.simulator.runs.run import Run, with_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.workload.spec import Workload
-from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.backend import Backend, BackendDescription, Resolution
 from geartrain.trainer.run.config import DistributionOptions, TrainConfig, option_values

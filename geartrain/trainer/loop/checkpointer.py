@@ -11,9 +11,11 @@ from typing import Any
 from geartrain.checkpoint.disks import Disks
 from geartrain.checkpoint.final_model import write_final_weights
 from geartrain.checkpoint.manager import CheckpointManager
+from geartrain.checkpoint.retry import CheckpointRetry
+from geartrain.common.errors import OutputError
 from geartrain.core.adaptation import ExchangeAdapter
 from geartrain.core.context import Context
-from geartrain.core.sync.requests import RequestKind
+from geartrain.core.sync.requests import RequestKind, StepRequest
 from geartrain.core.worker import Worker
 from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.loss_history import LossHistory
@@ -84,16 +86,32 @@ class Checkpointer:
         self._manager = manager
         self._state = state
         self._reporter = state.reporter
+        self._last_steps = 0  # of the last checkpoint that was begun or resumed
+        self._retry = CheckpointRetry()
+        self._reported_failure: OutputError | None = None
 
     @property
     def is_enabled(self) -> bool:
         return self._manager is not None
+
+    @property
+    def has_saved(self) -> bool:
+        """Whether the last completed step has a checkpoint. Call after `report_completed` has waited."""
+        if self._manager is None or self._manager.failure is not None:
+            return False
+        return 0 < self._last_steps == self._state.work_source.completed_steps
+
+    def raise_if_failed(self) -> None:
+        """Raise `OutputError` if the last checkpoint has failed, and the run stops before it could be tried again."""
+        if self._manager is not None and self._manager.failure is not None:
+            raise self._manager.failure
 
     def resume(self) -> int:
         """Load the checkpoint, if any, and return the index of the first step to run."""
         if self._manager is None:
             return 0
         self._manager.restore(self._state.worker, partial(self._state.load_state_dict, manager=self._manager))
+        self._last_steps = self._manager.first_step
         return self._manager.first_step
 
     def keep_reserves(self) -> None:
@@ -113,6 +131,10 @@ class Checkpointer:
             return
         self.report_completed()
         completed_steps = step + 1
+        if completed_steps == self._last_steps:  # the node has stopped in the step after a checkpoint
+            return
+        if self._retry.take_due():
+            self._reporter.agreement.post(StepRequest("checkpoint"))
         ends_early = "stop" in requested or self._state.work_source.has_completed_schedule()
         if requested & {"checkpoint", "preemption"}:
             # The grace period of a pre-empted job may be too short to average the replicas over a slow link.
@@ -142,6 +164,7 @@ class Checkpointer:
             )
             self.report_completed()
         if not in_reserve:
+            self._last_steps = steps
             self._reporter.agreement.checkpoint_saved()
 
     def report_completed(self, *, wait: bool = False) -> None:
@@ -153,6 +176,9 @@ class Checkpointer:
             manager.wait()
         for steps, path in manager.take_completed().items():
             self._reporter.checkpoint_saved(steps, path)
+        if manager.failure is not None and manager.failure is not self._reported_failure:
+            self._reported_failure = manager.failure
+            self._retry.note_failure(manager.failure)
 
     def save_final_weights(self, folder: Path, disks: Disks) -> None:
         """Write the final model into `folder`, which exists on each of `disks`. All workers call this."""

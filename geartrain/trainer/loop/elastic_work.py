@@ -2,57 +2,76 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import enum
+import logging
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from geartrain.checkpoint.manager import CheckpointManager
-from geartrain.common.errors import ConfigurationError
-from geartrain.common.job_record import JobRecord, JobSpec
+from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
+from geartrain.common.job_record import JobRecord, JobSpec, Report
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.core.context import Context
-from geartrain.core.training_step import HookedWorker
+from geartrain.core.elastic import Assignment, RepeatStep
+from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.task.batch import Batches
+from geartrain.core.task.definition import data_sources
+from geartrain.core.task.job_batches import JobBatches
+from geartrain.core.task_worker import TaskWorker
+from geartrain.core.training_step import ComputedGradients, HookedWorker
+from geartrain.core.worker import StepResult
+from geartrain.elastic.driver import DrivenLoop, ElasticDriver, NodeCapacity, identify_local_data
 from geartrain.trainer.callbacks import StepMetrics
-from geartrain.trainer.loop.early_stopping import StoppingTargets
-from geartrain.trainer.loop.elastic_task import ElasticConfig, ElasticTaskLoop, describe_rounds
+from geartrain.trainer.loop.elastic_config import ElasticConfig, JobSettings
+from geartrain.trainer.loop.job_history import JobHistory
+from geartrain.trainer.loop.moving_average import MovingAverage
 from geartrain.trainer.loop.node_share import ShareSplitter
+from geartrain.trainer.loop.parameter_guard import ParameterGuard
+from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.rounds import Rounds
 from geartrain.trainer.loop.settings import TrainingSettings
 from geartrain.trainer.loop.work import Work, WorkSource
 
-_STEPS_TO_MEASURE = 3
-_LONG_PERIOD = 10
-"""With periods of this many steps, a new node's speed is reported early. A slow one would delay a whole period."""
+logger = logging.getLogger(__name__)
+
+_AVERAGE_PREFIX = "moving average of "
+_DISPLAY_SECONDS = 1.0
 
 
 def describe_job(
     training: TrainingSettings,
-    config: ElasticConfig,
-    targets: StoppingTargets | None,
+    elastic: ElasticConfig,
     ctx: Context,
     worker: HookedWorker,
+    reporter: StepReporter,
     splitter: ShareSplitter,
 ) -> JobSpec:
-    """Return the job that this node creates, or must find on the server."""
+    """Return the job that the main node creates, and that another node must match."""
     task = training.task
     num_samples = task.num_train_samples()
     steps_per_epoch = None
     if num_samples is not None and not task.local_data:
         steps_per_epoch = num_samples // training.batch
 
-    recipe: Recipe = {"seed": str(ctx.seed)}
-    recipe |= config.recipe
+    recipe: Recipe = {"seed": str(ctx.seed), **elastic.recipe}
     if task.local_data:
         recipe["local_data"] = "a stream" if num_samples is None else "a dataset"
-    if targets is not None:  # the nodes evaluate together
-        recipe["evaluate_every"] = str(targets.evaluate_every)
-        recipe["keep_best"] = "given" if targets.evaluate_last_step else "not given"
+    settings = JobSettings(
+        seed=ctx.seed,
+        evaluate_every=reporter.targets.evaluate_every,
+        evaluate_last_step=reporter.targets.evaluate_last_step,
+    )
     return JobSpec(
         name=task.name,
         strategy=str(training.strategy),
         chooser=None if ctx.adapter is None else ctx.adapter.chooser,
         recipe=recipe,
+        settings=vars(settings),
         batch=training.batch,
         microbatch=splitter.coupled_microbatch,
         steps=training.steps,
@@ -61,12 +80,98 @@ def describe_job(
     )
 
 
+class _TaskState(DrivenLoop):
+    """The built-in loop, as the driver sees it.
+
+    Attributes:
+        history: The job's losses and events.
+    """
+
+    def __init__(
+        self,
+        worker: HookedWorker,
+        batches: JobBatches,
+        guard: ParameterGuard,
+        average: MovingAverage,
+        reporter: StepReporter,
+    ) -> None:
+        self._worker = worker
+        self._batches = batches
+        self._guard = guard
+        self._average = average
+        self._reporter = reporter
+        self._shown_time = 0.0
+        self.history = JobHistory()
+
+    def tensors(self) -> dict[str, Tensor]:
+        state = self._worker.model_state_dict()
+        for name, average in self._worker.averaged_weights.items():
+            state[_AVERAGE_PREFIX + name] = average
+        return {name: local_tensor(value) for name, value in state.items() if isinstance(value, Tensor)}
+
+    def create_missing_tensors(self, values: Mapping[str, Tensor]) -> None:
+        if self._worker.averaged_weights:  # they are created in a node's first step
+            return
+        current = self._worker.model_state_dict()
+        averages = {}
+        for key, value in values.items():
+            if key.startswith(_AVERAGE_PREFIX):
+                name = key.removeprefix(_AVERAGE_PREFIX)
+                averages[name] = torch.empty_like(current[name], dtype=value.dtype)
+        self._average.load(averages)
+
+    def shared_state_dict(self) -> dict[str, Any]:
+        return {
+            "schedule": self._worker.optimizer_step.schedule_state_dict(),
+            "guard": self._guard.state_dict(),
+            "stream": self._batches.state_dict() if self._batches.is_shared_stream else None,
+        }
+
+    def load_shared_state_dict(self, state: dict[str, Any]) -> None:
+        self._worker.optimizer_step.load_schedule_state_dict(state["schedule"])
+        self._guard.load_state_dict(state["guard"])
+        self.history = JobHistory()  # after a restart of the main node, the job repeats steps that it holds
+        if state["stream"] is not None:
+            self._batches.load_state_dict(state["stream"])
+
+    def complete_report(self, report: Report) -> Report:
+        return report.replace(has_overflow=self._worker.has_overflow())
+
+    def on_commit(self, record: JobRecord) -> None:
+        self.history.add_commit(record)
+
+    def skip_update(self) -> None:
+        self._worker.skip_update()
+
+    def on_standby(self, record: JobRecord) -> None:
+        if abs(record.time - self._shown_time) < _DISPLAY_SECONDS:
+            return
+        self._shown_time = record.time
+        metrics = StepMetrics(
+            step=record.step,
+            loss=record.loss,
+            step_time=record.step_seconds,
+            samples_per_second=record.throughput,
+            num_nodes=len(record.members),
+        )
+        self._reporter.show_standby(metrics)
+
+
+class _Phase(enum.Enum):
+    """How far a worker is in its step, which decides what an exception leaves of its state."""
+
+    COMPUTING = enum.auto()  # the weights are those of the previous step
+    UPDATING = enum.auto()  # they may be partly updated
+    UPDATED = enum.auto()
+
+
 class ElasticWorkSource(WorkSource):
     """Hands out the steps of an elastic job, which this node may join late or leave early.
 
-    Args:
-        is_adaptive: Whether the exchange may be replaced during the run.
-        standby_steps: See `ElasticConfig`.
+    An exception of the task makes the node leave with a complete step, which the main node then saves.
+
+    Attributes:
+        driver: This worker's connection to the job.
     """
 
     waits_for_lost_workers = False
@@ -74,83 +179,188 @@ class ElasticWorkSource(WorkSource):
     def __init__(
         self,
         training: TrainingSettings,
+        config: ElasticConfig,
+        ctx: Context,
         worker: HookedWorker,
         rounds: Rounds,
-        loop: ElasticTaskLoop,
-        splitter: ShareSplitter,
         *,
-        is_adaptive: bool,
-        standby_steps: int,
+        batches: JobBatches,
+        splitter: ShareSplitter,
+        guard: ParameterGuard,
+        average: MovingAverage,
+        reporter: StepReporter,
     ) -> None:
-        super().__init__(training.steps, worker, loop.batches, rounds)
+        super().__init__(training.steps, worker, batches, rounds)
+        self._ctx = ctx
+        self._batch = training.batch
         self._worker = worker
-        self._loop = loop
-        self._node = loop.node
+        self._job_batches = batches
         self._splitter = splitter
-        # Under `auto` the period changes, and nodes may have started with different ones.
-        self._has_long_periods = is_adaptive or training.strategy.steps_per_period >= _LONG_PERIOD
-        self.job_history = loop.history
-        worker.on_gradients = loop.reports.add
-        loop.min_share = splitter.min_share
-        if standby_steps:
-            self._node.request_standby(standby_steps)
+        self._reporter = reporter
+        self._state = _TaskState(worker, batches, guard, average, reporter)
+        shards = [training.strategy.data_shard(rank, ctx.num_workers)[0] for rank in range(ctx.num_workers)]
+        self._is_first_of_shard = shards.index(shards[ctx.rank]) == ctx.rank  # the others have the same samples
+        # Workers that share a model wait for each other in the middle of a pass, where none can stop on its own.
+        self._can_stop_alone = isinstance(worker, TaskWorker) or ctx.num_workers == 1
+        self._assignment = Assignment(step=0, start=0, stop=0, fraction=0.0)
+        self._phase = _Phase.UPDATING
+        self._result = StepResult(None, 0)
+
+        data_id = None
+        source = data_sources(training.task).get("train_data")
+        if training.task.local_data and source is not None:
+            data_id = identify_local_data(source.dataset if source.size is not None else None)
+        capacity = NodeCapacity(
+            min_share=splitter.min_share,
+            prefetch_steps=batches.prefetch_steps,
+            local_samples=batches.local_samples,
+            data_id=data_id,
+        )
+        self.driver = ElasticDriver(
+            ctx,
+            self._state,
+            worker.model,
+            [worker.optimizer_step.optimizer],
+            describe_job(training, config, ctx, worker, reporter, splitter),
+            capacity,
+            steps_per_round=training.strategy.steps_per_period if ctx.adapter is None else None,
+        )
+        self._node = self.driver.node
+        worker.on_gradients = self._report_gradients
 
     @property
-    def _record(self) -> JobRecord:
-        assert self._node.record is not None, "this node has had an assignment"
-        return self._node.record
+    def job_history(self) -> JobHistory:
+        return self._state.history
+
+    # --- steps ---
 
     def start(self, first_step: int) -> None:
         super().start(first_step)
-        self._loop.begin(first_step)
+        self.driver.begin(first_step)
 
     def has_work(self) -> bool:
-        if not super().has_work():
+        if self.driver.error is not None and self._ctx.num_workers == 1:
             return False
-        assignment = self._node.begin_step()
-        self.completed_steps = self._loop.step
+        assignment = self.driver.begin_step()
+        self.completed_steps = self.driver.step
+        if assignment is not None:
+            self._assignment = assignment
         return assignment is not None
 
     def get_work(self) -> Work:
-        assignment = self._node.begin_step()
-        assert assignment is not None, "`has_work` has received it"
-        unit = self._record.spec.microbatch
-        if unit is not None:
-            self._splitter.check_unit(unit)
-        has_been_assigned = self._node.id in self._record.reports  # a node may join in the middle of a round
-        if self._loop.local_samples is not None and assignment.fraction == 0 and has_been_assigned:
+        assignment = self._assignment
+        record = self.driver.record
+        self._follow_main_node(record.spec)
+        self._weigh_local_data(record)
+        self.job_history.add_events(record)
+        self.driver.add_samples(0, job_samples=self._batch)
+        self._phase = _Phase.UPDATING
+        if (position := self.driver.take_saved_local_position()) is not None:
+            self._job_batches.local_position = position
+        if not self._select_samples():
+            self.driver.add_time(0, 0.0)
+            return Work(step=assignment.step, batches=None, is_member=True)
+        return replace(super().get_work(), train=self._train)
+
+    def _follow_main_node(self, spec: JobSpec) -> None:
+        """A restarted main node may have another length, and evaluate at other steps."""
+        settings = JobSettings.of(spec)
+        assert spec.steps is not None, "a task has a length"
+        self._reporter.set_schedule(spec.steps, settings.evaluate_every, settings.evaluate_last_step)
+        if spec.microbatch is not None:
+            self._splitter.check_unit(spec.microbatch)
+
+    def _weigh_local_data(self, record: JobRecord) -> None:
+        """A share is a whole number of samples, but local data must count exactly by its size."""
+        local_samples = self._job_batches.local_samples
+        if local_samples is None:
+            return
+        if self._assignment.fraction > 0:
+            total = sum(member.local_samples or 0 for member in record.members)
+            self.driver.step_weight = local_samples / total / self._assignment.fraction
+        elif self._node.id in record.reports:  # otherwise it has joined in the middle of a round
             raise ConfigurationError(
                 "{} is too small for the workers of all nodes, so this node's local data would not be trained on\n"
                 "  start the job with a larger batch",
-                Option("batch", self._record.spec.batch),
+                Option("batch", record.spec.batch),
             )
 
-        if self._has_long_periods and assignment.step == self._record.step:  # all members are at the same record
-            has_new_member = any(member.speed is None and member.stop > member.start for member in self._record.members)
-            self._loop.speed_report_step = assignment.step + _STEPS_TO_MEASURE if has_new_member else None
-
-        share = self._splitter.split(assignment, unit)
+    def _select_samples(self) -> bool:
+        """Point the loader and the worker at this worker's part of the step. Return whether it has any samples."""
+        assignment = self._assignment
+        unit = self.driver.record.spec.microbatch
+        share = self._splitter.split(assignment.step, range(assignment.start, assignment.stop), unit)
         self._worker.microbatch_sizes = share.microbatch_sizes
-        self._loop.batches.select(assignment.step, share.positions)
-        self._loop.reports.begin_step(assignment.step, assignment.stop - assignment.start)
-        self._loop.history.add_events(self._record)
-        if not share.positions:
-            return Work(step=assignment.step, batches=None, is_member=True)
-        return super().get_work()
+
+        def planned_positions(step: int) -> range:
+            return self._splitter.split(step, self._node.planned_share(step), unit).positions
+
+        self._job_batches.select(assignment.step, share.positions, planned_positions)
+        return bool(share.positions)
+
+    def _train(self, batches: Batches) -> StepResult:
+        """Run `Worker.step`, with smaller micro-batches for as long as the device runs out of memory."""
+        while True:
+            self._phase = _Phase.COMPUTING
+            try:
+                self._result = self._worker.step(batches)
+                self._phase = _Phase.UPDATED
+                return self._result
+            except torch.OutOfMemoryError:
+                if self._phase is not _Phase.COMPUTING or not self._halve_microbatch():
+                    raise
+            # Outside of the handler, whose traceback keeps the activations allocated.
+            self._worker.discard_gradients()
+            self._select_samples()
+
+    def _halve_microbatch(self) -> bool:
+        size = max(self._worker.microbatch_sizes or [0])
+        if self.driver.record.spec.microbatch is not None or not self._splitter.limit_to_half_of(size):
+            return False
+        logger.warning(
+            "Step %d ran out of memory with %d samples at once; continuing with micro-batches of at most %d",
+            self._assignment.step + 1,
+            size,
+            self._splitter.max_size,
+        )
+        return True
+
+    def _report_gradients(self, computed: ComputedGradients) -> None:
+        self._phase = _Phase.UPDATING
+        driver = self.driver
+        driver.add_time(self._assignment.stop - self._assignment.start, computed.seconds)
+        driver.local_position = self._job_batches.local_position
+        if self._is_first_of_shard:
+            backward = computed.backward
+            denominator = float(computed.samples if backward.items is None else backward.items)
+            driver.add_samples(computed.samples)
+            driver.add_loss(float(backward.worker_loss) * denominator, denominator)
+
+    def recover(self, error: Exception) -> StepResult:
+        if self._phase is _Phase.UPDATING or not self._can_stop_alone:
+            raise error
+        self.driver.fail(error)
+        if self._phase is _Phase.UPDATED:  # the task's `after_step` has failed
+            return self._result
+        self._job_batches.unselect()
+        if self._ctx.num_workers == 1:
+            raise RepeatStep
+        # The node's other workers are in this step, so this one follows them until they all notice that it has failed.
+        self._worker.discard_gradients()
+        self._worker.skip_step()
+        return StepResult(None, 0)
 
     def discard(self) -> None:
         self._worker.discard_step()
-        self._loop.reports.clear()
+        self.driver.discard_step()
 
     def commit(self, work: Work) -> None:
-        self._node.end_step()
+        self.driver.end_step()
         super().commit(work)
-        if self.completed_steps == self._loop.speed_report_step:
-            self._node.all_gather(None)  # every round carries the speeds, and its commit divides the batch again
 
     def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
-        history = self._loop.history
-        members = self._record.members
+        history = self.job_history
+        members = self.driver.record.members
         loss = history.latest_loss
         if loss is None:  # the first period has not ended
             loss = metrics.loss
@@ -168,38 +378,71 @@ class ElasticWorkSource(WorkSource):
             num_nodes=len(members),
         )
 
+    # --- checkpoints ---
+
     def state_dict(self) -> dict[str, Any]:
         elastic = self._node.state_dict()
-        return {**super().state_dict(), "elastic": elastic, "job_history": self._loop.history.state_dict()}
+        return {**super().state_dict(), "elastic": elastic, "job_history": self.job_history.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any], checkpoint_manager: CheckpointManager) -> None:
-        if "elastic" in state:
+        if "elastic" in state:  # after a fixed run, the step gives the data position
             super().load_state_dict(state, checkpoint_manager)
-            self._loop.history.load_state_dict(state["job_history"])
-        self._node.load_state_dict(state.get("elastic", {}))  # after a fixed run, the step gives the data position
+            self.job_history.load_state_dict(state["job_history"])
+            self._node.load_state_dict(state["elastic"])
+            self.driver.local_position = self._job_batches.local_position
+
+    # --- the end ---
 
     @property
     def job_steps(self) -> int:
-        return self._loop.step
+        return self.driver.step
 
     @property
     def has_left(self) -> bool:
-        return self._node.has_left
+        return self._node.has_left or (self.driver.error is not None and self._ctx.num_workers == 1)
 
-    def raise_if_lost(self, *, is_saved: bool) -> None:
-        self._loop.raise_if_lost(is_saved=is_saved)
+    def raise_if_failed(self, *, is_saved: bool) -> None:
+        step = self.driver.step
+        if self.driver.error is not None:
+            if is_saved:
+                logger.warning("Saved the checkpoint of step %d, from which the run can be resumed", step)
+            raise self.driver.error
+        failure = self._node.failure
+        if failure is not None and is_saved:
+            raise RunError(
+                "the job has stopped, and saved a checkpoint after step {}: {}\n  continue with {}",
+                step,
+                failure,
+                Option("resume", True),
+                step=step,
+            )
+        if failure is not None:
+            raise RunError(f"this node has left the job after step {step}: {failure}", step=step)
 
-    def finish(self, finish_strategy: Callable[[], None]) -> None:
-        self._loop.finish(finish_strategy)
-        self._loop.history.add_events(self._record)
+    def finish(self, finish_strategy: Callable[[], None]) -> bool:
+        has_final_model = self.driver.finish(finish_strategy)
+        if self._node.record is not None:
+            self.job_history.add_events(self._node.record)
+        if not has_final_model:
+            self.raise_if_failed(is_saved=False)
+        if not has_final_model and self._node.is_main:
+            raise PreemptedError(
+                "the job was pre-empted after its last step\n  finish it with {}", Option("resume", True)
+            )
+        return has_final_model
 
     def notes(self) -> list[str]:
         notes = [describe_rounds(self._node.rounds_by_num_nodes)]
         record = self._node.record
         if record is None:
             return notes
-        if self._loop.has_stood_by:
+        if self.driver.has_stood_by:
             notes.append("this node was on standby while the others were faster without it")
+        if self._splitter.has_halved:
+            notes.append(
+                f"this node ran out of memory, and continued with micro-batches of {self._splitter.max_size}; "
+                "micro_batch sets that size from the start"
+            )
         if record.spec.microbatch is not None:
             notes.append(
                 f"the loss couples its samples, so nodes got whole micro-batches of {record.spec.microbatch}; "
@@ -207,6 +450,15 @@ class ElasticWorkSource(WorkSource):
             )
         if record.dropped_samples > 0:
             notes.append(f"the job dropped {record.dropped_samples} sample(s) that their nodes did not deliver")
-        elif any(event.kind == "failed" for event in self._loop.history.events):
+        elif any(event.kind == "failed" for event in self.job_history.events):
             notes.append("the job dropped no samples")
         return notes
+
+
+def describe_rounds(rounds_by_num_nodes: Mapping[int, int]) -> str:
+    """Return how many nodes have trained together, as in "this node took part in 14 exchange(s) among 2 nodes"."""
+    parts = []
+    for num_nodes, num_rounds in sorted(rounds_by_num_nodes.items(), reverse=True):
+        company = "alone" if num_nodes == 1 else f"among {num_nodes} nodes"
+        parts.append(f"{num_rounds} exchange(s) {company}")
+    return f"this node took part in {', '.join(parts) or 'no exchange'}"

@@ -10,16 +10,12 @@ from geartrain.checkpoint.final_model import write_unsharded_weights
 from geartrain.common.compute_accounting import force_op_timing, untimed
 from geartrain.common.errors import TaskError
 from geartrain.core.context import Context
-from geartrain.core.elastic import ElasticNode
 from geartrain.core.protocols import (
     EvaluatesAcrossWorkers,
 )
-from geartrain.core.task.definition import evaluates_by_batches
 from geartrain.core.task.evaluation import evaluate_metrics, with_loss
-from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Worker
 from geartrain.trainer.loop.early_stopping import StoppingTargets
-from geartrain.trainer.loop.job_evaluation import JobEvaluation
 from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.plateau import PlateauSchedule
 from geartrain.trainer.loop.reporting import StepReporter
@@ -75,31 +71,7 @@ class Evaluator:
         if not self._reporter.evaluates(step):
             return
         with self._clock.evaluating():
-            if self._ctx.elastic is None:
-                self._evaluate(step)
-            else:
-                self._evaluate_job(self._ctx.elastic, step)
-
-    def _evaluate_job(self, node: ElasticNode, step: int) -> None:
-        """Evaluate together with the other nodes. A node that has dropped out gets the result when it catches up."""
-        worker = self._worker
-        task = self._training.task
-        worker.pause()
-        worker.apply_pending_updates()
-        assert isinstance(worker, HookedWorker), "only those can join"
-        hooks = worker.step_hooks
-        replicas_differ = not hooks.has_equal_replicas
-        if not hooks.sums_gradients and (worker.averaged_weights or worker.eval_mode_weights()):
-            replicas_differ = True  # each node's moving average follows its own local steps
-        if not self._run_model.average_over_nodes(node, with_parameters=replicas_differ):
-            return
-
-        is_divisible = evaluates_by_batches(task) and worker.holds_whole_model
-        evaluation = JobEvaluation(node, task, self._compute_metrics, is_divisible=is_divisible)
-        metrics = evaluation.run(self._run_model, is_leader=self._ctx.rank == 0)
-        if metrics is not None:
-            self._monitor.record_evaluation(step, None, self._clock.evaluation_time(), metrics)
-            self._step_plateau_schedule(step, metrics)
+            self._evaluate(step)
 
     def _evaluate(self, step: int) -> None:
         if self._clock.is_real or self._plateau:
@@ -132,7 +104,7 @@ class Evaluator:
 
     def _step_plateau_schedule(self, step: int, metrics: dict[str, float] | None) -> None:
         # An extra evaluation of the last step must not count, since the run may be continued from there.
-        if self._plateau and self._targets.evaluates_after(step + 1, self._training.strategy.steps_per_period):
+        if self._plateau and self._reporter.targets.evaluates_after(step + 1, self._training.strategy.steps_per_period):
             self._plateau.step(step + 1, metrics)
 
     def _save_target_weights(self, model: nn.Module) -> None:

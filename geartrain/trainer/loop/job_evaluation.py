@@ -1,62 +1,90 @@
-"""One evaluation for all nodes of an elastic job, so that they agree on schedules, the best model and when to stop."""
+"""The periodic evaluations of an elastic job, which its nodes divide among them."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from torch import nn
 
 from geartrain.common.job_record import Member
 from geartrain.common.torch_compat.rank_view import GroupView
-from geartrain.core.elastic import ElasticNode
+from geartrain.core.context import Context
 from geartrain.core.task.definition import (
     BatchMetrics,
-    Task,
     average_batch_metrics,
     evaluate_selected_batches,
+    evaluates_by_batches,
 )
 from geartrain.core.task.evaluation import isolated_evaluation
+from geartrain.core.training_step import HookedWorker
+from geartrain.core.worker import Worker
+from geartrain.elastic.driver import ElasticDriver
+from geartrain.trainer.loop.evaluator import Evaluator
+from geartrain.trainer.loop.loop_clock import LoopClock
+from geartrain.trainer.loop.plateau import PlateauSchedule
+from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.run_model import RunModel
+from geartrain.trainer.loop.settings import EvaluationSettings, TrainingSettings
 
 _GOLDEN_RATIO = 0.6180339887498949
 """Its multiples cover [0, 1) evenly for any number of batches, which is not known for a stream."""
 
 
-class JobEvaluation:
+class JobEvaluator(Evaluator):
     """Divides the evaluation batches among the nodes in proportion to their shares, and combines the results.
 
-    With local data, every node evaluates all of its own.
-
-    Args:
-        evaluate_whole: Computes the metrics on this node alone.
-        is_divisible: Whether those are means over batches. If not, the node with the largest share computes them.
+    With local data, every node evaluates all of its own. Metrics that are not means over batches are computed by the
+    main node.
     """
 
     def __init__(
         self,
-        node: ElasticNode,
-        task: Task,
-        evaluate_whole: Callable[[nn.Module], dict[str, float]],
-        *,
-        is_divisible: bool,
+        training: TrainingSettings,
+        settings: EvaluationSettings,
+        ctx: Context,
+        worker: Worker,
+        run_model: RunModel,
+        reporter: StepReporter,
+        clock: LoopClock,
+        plateau: PlateauSchedule | None,
+        driver: ElasticDriver,
     ) -> None:
-        self._node = node
-        self._task = task
-        self._evaluate_whole = evaluate_whole
-        self._is_divisible = is_divisible
+        super().__init__(training, settings, ctx, worker, run_model, reporter, clock, plateau)
+        self._driver = driver
+        self._node = driver.node
+        self._task = training.task
 
-    def run(self, run_model: RunModel, *, is_leader: bool) -> dict[str, float] | None:
-        """Return the job's metrics, or None if this node has dropped out. All its workers call this."""
+    def _evaluate(self, step: int) -> None:
+        worker = self._worker
+        worker.pause()
+        worker.apply_pending_updates()
+        assert isinstance(worker, HookedWorker), "only those can join"
+        hooks = worker.step_hooks
+        replicas_differ = not hooks.has_equal_replicas
+        if not hooks.sums_gradients and (worker.averaged_weights or worker.eval_mode_weights()):
+            replicas_differ = True  # each node's moving average follows its own local steps
+        if not self._run_model.average_over_nodes(self._node, with_parameters=replicas_differ):
+            return
+        metrics = self._evaluate_together()
+        if metrics is not None:
+            self._monitor.record_evaluation(step, None, self._clock.evaluation_time(), metrics)
+            self._step_plateau_schedule(step, metrics)
+
+    def _evaluate_together(self) -> dict[str, float] | None:
+        """Return the job's metrics, or None if this node has dropped out."""
         while True:
-            assert self._node.record is not None, "this node has taken a step"
-            members = self._node.record.members
+            members = self._driver.record.members
             part: BatchMetrics = {}
-            run_model.prepare_evaluation()
-            if is_leader:
-                # Other workers may be sending their shards until this block ends, so it must contain no round.
-                with run_model.evaluation_model() as model:
-                    part = self._evaluate_part(model, members)
+            with self._node.busy():
+                self._run_model.prepare_evaluation()
+                if self._ctx.rank == 0:
+                    # Other workers may be sending their shards until this block ends, so it must contain no round.
+                    with self._run_model.evaluation_model() as model:
+                        try:
+                            part = self._evaluate_part(model, members)
+                        except Exception as error:  # the loop raises it, after it has saved this step
+                            self._driver.fail(error)
             division = [[member.id, member.start, member.stop] for member in members]
             # As text, because a metric may be NaN, and their order matters.
             answers = self._node.all_gather({"division": division, "part": json.dumps(part)})
@@ -71,11 +99,10 @@ class JobEvaluation:
         if own is None:
             return {}
         is_local = self._task.local_data
-        if not self._is_divisible:
-            largest = max(members, key=lambda member: member.stop - member.start)
-            if not is_local and own is not largest:
+        if not (evaluates_by_batches(self._task) and self._worker.holds_whole_model):
+            if not is_local and not self._node.is_main:
                 return {}
-            return {name: (value, own.local_samples or 1) for name, value in self._evaluate_whole(model).items()}
+            return {name: (value, own.local_samples or 1) for name, value in self._compute_metrics(model).items()}
 
         shares = [member.stop - member.start for member in members]
         index = members.index(own)

@@ -1,4 +1,4 @@
-"""The loss curve and the events of an elastic job, which are the same on all its nodes."""
+"""The loss curve and the events of an elastic job."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from geartrain.common.job_record import Event, JobRecord
 
 
 class JobHistory:
-    """Collects what the job's records say. A node that joins gets the earlier part with the state.
+    """Collects what the job's records say. Only the main node has seen all of them.
 
     Attributes:
         events: The joins, failures and other changes, oldest first.
@@ -46,7 +46,7 @@ class JobHistory:
         self.add_events(record)
 
     def add_events(self, record: JobRecord) -> None:
-        """Add the events that are new. Their numbers do not tell, because they repeat if the server loses its store."""
+        """Add the events that are new. Their numbers do not tell, because they repeat after a resume."""
         if record.events and self.events and record.events[-1] == self.events[-1]:
             return
         known = set(self.events)

@@ -62,7 +62,7 @@ class LossHistory:
         self._unchecked_steps.append(_UncheckedStep(step, loss, self._read_nonfinite_flag()))
 
     def _read_nonfinite_flag(self) -> DeferredRead | float:
-        if self._ctx.uses_meta_tensors or self._ctx.elastic is not None:  # an elastic job rejects such updates
+        if self._ctx.uses_meta_tensors or self._ctx.node_role.rejects_nonfinite_updates:
             return 0.0
         with untimed():
             flag = first_element(self._nonfinite_flag_param.detach())

@@ -322,7 +322,7 @@ class ParameterGuard:
             problem = f"is frozen in step {self._step}"
         else:
             return
-        alternative = "use ddp" if self._ctx.elastic is None else "use ddp outside of an elastic job"
+        alternative = "use ddp outside of an elastic job" if self._ctx.node_role.is_elastic else "use ddp"
         raise StrategyError(
             f"{name} {problem}, and {self._strategy} decides at the start which parameters it trains.\n"
             f"  {alternative}, or leave it trainable and run its layer under torch.no_grad() while it must not learn"

@@ -11,7 +11,7 @@ what an asynchronous strategy computes, so its workers do not wait.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +75,7 @@ class StepReporter:
         checkpoints: If they are saved by time or on preemption, the workers must agree on the step.
 
     Attributes:
+        targets: Those of the run, or none.
         monitor: The state of the targets and the evaluations.
         agreement: Decides when requests take effect. `start` opens it, and the caller must close it.
         to_job_metrics: See `WorkSource.job_metrics`.
@@ -95,7 +96,7 @@ class StepReporter:
         self._checkpoints = checkpoints
         self._ctx = ctx
         self._worker = worker
-        self._targets = targets or StoppingTargets()
+        self.targets = targets or StoppingTargets()
         self.monitor = EarlyStoppingMonitor()
         self.agreement = StepAgreement()
         self.to_job_metrics: Callable[[StepMetrics], StepMetrics] = lambda metrics: metrics
@@ -112,7 +113,7 @@ class StepReporter:
 
         strategy = training.strategy
         self._steps_per_period = strategy.steps_per_period
-        if ctx.adapter is not None and ctx.elastic is not None:  # nodes may have started with different periods
+        if ctx.adapter is not None and ctx.node_role.is_elastic:  # nodes may have started with different periods
             self._steps_per_period = 1
         has_fixed_batch = not strategy.requirements.dynamic_batch_size
         self._samples_per_step = None
@@ -121,7 +122,7 @@ class StepReporter:
                 self._samples_per_step = strategy.samples_per_step(training.task, training.batch)
         is_steered = self._log_every > 0 and self._callbacks.steers
         self._waits_for_answer = is_steered and has_fixed_batch and strategy.effect not in ("asynchronous", "gossip")
-        self._reads_every_step = self._targets.can_stop_early or ctx.control_plane.elastic
+        self._reads_every_step = self.targets.can_stop_early or ctx.control_plane.elastic
         if is_steered and not self._waits_for_answer:
             self._reads_every_step = True
         self._log = None
@@ -133,7 +134,7 @@ class StepReporter:
             self._measurement_log = ctx.control_plane.open_coordination_log(_MEASUREMENT_LOG_NAME)
         self._collects_alone = ctx.rank == 0 and self._measurement_log is not self._log
         self._is_abandoned = False
-        if self._targets.can_stop_early:
+        if self.targets.can_stop_early:
             self._first_step_log = ctx.control_plane.open_coordination_log(FIRST_STEP_LOG_NAME)
             self._earliest_start = self._first_step_log.summarize(EarliestStart)
 
@@ -141,9 +142,9 @@ class StepReporter:
 
     def evaluates(self, step: int) -> bool:
         """Return whether the model is evaluated after `step`."""
-        if step + 1 == self._steps and self._targets.evaluate_last_step:
+        if step + 1 == self._steps and self.targets.evaluate_last_step:
             return True
-        return self._targets.evaluates_after(step + 1, self._steps_per_period)
+        return self.targets.evaluates_after(step + 1, self._steps_per_period)
 
     def logs(self, step: int) -> bool:
         """Return whether the callbacks receive the metrics of `step`."""
@@ -157,7 +158,7 @@ class StepReporter:
         self._first_step = first_step
         self._completed_steps = first_step
         self.agreement = self._open_agreement()
-        if self._targets.can_stop_early and self.monitor.reached is not None:  # resumed just before the stop
+        if self.targets.can_stop_early and self.monitor.reached is not None:  # resumed just before the stop
             self.agreement.post(StepRequest("target", first_step + 1))
         if self.is_leader():
             with untimed():
@@ -167,26 +168,17 @@ class StepReporter:
         checkpoints = self._checkpoints
         interval = checkpoints.every_seconds if checkpoints else 0.0
         saves_on_preemption = checkpoints is not None and checkpoints.on_preemption
-        if not (self._reads_every_step or self._waits_for_answer or interval or saves_on_preemption):
+        stops_on_signal = saves_on_preemption or not self._ctx.node_role.owns_run
+        if not (self._reads_every_step or self._waits_for_answer or interval or stops_on_signal):
             return StepAgreement()
         if self._ctx.control_plane.has_virtual_clock:
             return VirtualTimeAgreement(self._ctx, self._first_step)
         return RealTimeAgreement(self._ctx, self._first_step, interval)
 
-    def catch_up(self, losses: Mapping[int, float], evaluations: Mapping[int, dict[str, float]]) -> None:
-        """Log what an elastic job has done without this node, so that trackers and early stopping know all of it.
-
-        Args:
-            losses, evaluations: The job's, by the number of completed steps and by the index of the step.
-        """
-        missed = {step for step in evaluations if step not in self.monitor.evaluations}
-        missed.update(steps - 1 for steps in losses if steps > self._completed_steps and self.logs(steps - 1))
-        self.monitor.evaluations = dict(evaluations)
-        for step in sorted(missed):
-            self._completed_steps = max(self._completed_steps, step + 1)
-            if self._is_leader():
-                metrics = StepMetrics(step=step + 1, loss=losses.get(step + 1), evaluation=evaluations.get(step))
-                self._callbacks.on_log(metrics)
+    def set_schedule(self, steps: int, evaluate_every: int, evaluate_last_step: bool) -> None:
+        """Take over the length and the evaluations of an elastic job's main node."""
+        self._steps = steps
+        self.targets = replace(self.targets, evaluate_every=evaluate_every, evaluate_last_step=evaluate_last_step)
 
     def show_standby(self, metrics: StepMetrics) -> None:
         """Pass on how an elastic job is doing without this node. Call on the first worker."""
@@ -206,7 +198,7 @@ class StepReporter:
         if self.logs(step):
             with untimed():
                 self._measurement = _StepMeasured(step, rank, self._meter.read(end))
-        if step == self._first_step and self._targets.can_stop_early:
+        if step == self._first_step and self.targets.can_stop_early:
             self._first_step_log.post(FirstStepBegan(begin))
         self.agreement.end_step(step + 1)
 
@@ -295,7 +287,7 @@ class StepReporter:
 
     def read_start_time(self) -> None:
         """Tell the monitor when the training began, from which it measures the time to the targets."""
-        if not self._targets.can_stop_early:
+        if not self.targets.can_stop_early:
             return
         message = self._earliest_start.read().message
         if message is not None:

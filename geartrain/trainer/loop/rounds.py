@@ -226,7 +226,7 @@ class Rounds:
             return "with period_seconds"
         if shares_steps(self._strategy, self._ctx.nodes[: self._ctx.num_workers]):
             return f"with {self._strategy.name}"
-        if self._ctx.elastic is not None and self.plan.num_replicas > 1:
+        if self._ctx.node_role.is_elastic and self.plan.num_replicas > 1:
             return "in an elastic job"
         if self._roster is not None:
             return "when the cluster's nodes die, leave or join"

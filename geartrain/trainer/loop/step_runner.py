@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,7 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView
 from geartrain.core.context import Context
+from geartrain.core.elastic import RepeatStep
 from geartrain.core.protocols import (
     HasOptimizerStep,
 )
@@ -83,18 +85,22 @@ class StepRunner:
         if not ctx.uses_meta_tensors:
             # Random numbers depend only on the seed, the data shard and the step. So they stay correct after resuming
             # with another layout, where saved generator states would not.
-            seed = ctx.seed if ctx.elastic is None else ctx.elastic.seed
-            seed_rng(derive_seed(seed, self._rng_stream, f"step {step}"))
+            seed_rng(derive_seed(ctx.node_seed, self._rng_stream, f"step {step}"))
         if self._has_zero_lr():
             self._steps_at_zero_lr += 1
         else:
             self._steps_at_zero_lr = 0
 
-    def run(self, work: Work) -> StepResult:
-        """Run forward, backward, the strategy's exchange and the optimizer step."""
+    def run(self, work: Work, recover: Callable[[Exception], StepResult]) -> StepResult:
+        """Run forward, backward, the strategy's exchange and the optimizer step. See `WorkSource.recover`."""
         if work.batches is not None:
-            with self._batch_norm_mode, loss_group(self._loss_group):
-                result = self._guard.step(work.step, work.batches, work.train)
+            try:
+                with self._batch_norm_mode, loss_group(self._loss_group):
+                    result = self._guard.step(work.step, work.batches, work.train)
+            except RepeatStep:
+                raise
+            except Exception as error:
+                result = recover(error)
         elif work.is_member:
             result = self._guard.skip_step(work.step)
         else:
@@ -108,7 +114,7 @@ class StepRunner:
         if result.values:
             result = replace(result, values=checked_metrics(result.values))
         loss = result.deferred_loss or result.loss
-        if self._ctx.elastic is not None and loss is not None and not math.isfinite(float(loss)):
+        if self._ctx.node_role.rejects_nonfinite_updates and loss is not None and not math.isfinite(float(loss)):
             # The job rejects this contribution and continues, so the step counts as one without samples.
             result = replace(result, loss=None, deferred_loss=None, samples=0, items=None)
             loss = None

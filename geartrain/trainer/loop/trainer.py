@@ -15,6 +15,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -64,12 +65,15 @@ from geartrain.core.task.stream import check_shards_can_be_shared
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Service, StepResult, Worker
+from geartrain.core.node_role import NodeRole
+from geartrain.elastic.driver import describe_error
 from geartrain.elastic.join import join_job
 from geartrain.trainer.callbacks import Callback
 from geartrain.trainer.loop.checkpointer import Checkpointer, TrainState
 from geartrain.trainer.loop.early_stopping import ReachedTarget, StoppingTargets
-from geartrain.trainer.loop.elastic_task import ElasticConfig, ElasticTaskLoop
-from geartrain.trainer.loop.elastic_work import ElasticWorkSource, describe_job
+from geartrain.trainer.loop.elastic_config import ElasticConfig
+from geartrain.trainer.loop.elastic_work import ElasticWorkSource
+from geartrain.trainer.loop.job_evaluation import JobEvaluator
 from geartrain.trainer.loop.evaluator import Evaluator, SnapshotEvaluator, can_evaluate_snapshots
 from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.loss_history import LossHistory
@@ -82,7 +86,6 @@ from geartrain.trainer.loop.rounds import ClientPlan, Rounds, plan_clients
 from geartrain.trainer.loop.run_model import RunModel, check_eval_mode
 from geartrain.trainer.loop.settings import EvaluationSettings, LoggingSettings, TrainingSettings
 from geartrain.trainer.loop.step_budget import StepBudget
-from geartrain.trainer.loop.step_reports import StepReports
 from geartrain.trainer.loop.step_runner import StepRunner
 from geartrain.trainer.loop.step_time import measure_step_times
 from geartrain.trainer.loop.work import Work, WorkSource, allow_fewer_microbatches
@@ -113,6 +116,8 @@ class WorkerResult:
         resumed_from_step: Steps completed before resuming, or None if the run started from scratch.
         preempted_step: Steps completed when all workers saved and exited because the job was pre-empted, or None.
         job_losses, job_events: In an elastic job, those of its `JobHistory`.
+        job_steps: The steps of the whole job, including any that this worker has not seen.
+        has_final_model: False on a node that has stopped before the main node.
         changes: See `ExchangeAdapter`.
     """
 
@@ -136,6 +141,8 @@ class WorkerResult:
     preempted_step: int | None = None
     job_losses: dict[int, float] = field(default_factory=dict)
     job_events: list[Event] = field(default_factory=list)
+    job_steps: int = 0
+    has_final_model: bool = True
     changes: list[StrategyChange] = field(default_factory=list)
 
     @property
@@ -253,6 +260,13 @@ class Trainer:
         return TrainingSettings(strategy=self.strategy, task=self.task, steps=self.steps, batch=self.batch)
 
     @property
+    def node_role(self) -> NodeRole:
+        """What these ranks are in their job."""
+        if self.elastic is None:
+            return NodeRole.FIXED
+        return NodeRole.MAIN if self.elastic.is_main else NodeRole.HELPER
+
+    @property
     def on_lost_worker(self) -> OnLostWorker:
         """The strategy's behavior when a worker is lost."""
         return self.strategy.on_lost_worker
@@ -286,7 +300,9 @@ class Trainer:
 
     @property
     def saves_on_preemption(self) -> bool:
-        """Whether SIGTERM, SIGUSR1 and Ctrl-C make the workers save a checkpoint before they exit."""
+        """Whether SIGTERM, SIGUSR1 and Ctrl-C let the workers save a checkpoint, or leave their job, and then exit."""
+        if not self.node_role.owns_run:
+            return True
         return self.checkpoints is not None and self.checkpoints.on_preemption
 
     def services(self, num_workers: int) -> Sequence[ServicePlacement]:
@@ -361,13 +377,14 @@ class Trainer:
             ).run()
         finally:
             if ctx.elastic is not None:
-                ctx.elastic.close()
+                error = sys.exception()
+                ctx.elastic.close(None if error is None else describe_error(error))
             if checkpoint_manager:
                 checkpoint_manager.close()
             participant.close()
 
 
-def check_finished(record: RunRecord) -> None:
+def check_finished(record: RunRecord, role: NodeRole = NodeRole.FIXED) -> None:
     """Raise `RunError` unless the `Trainer` that produced `record` ran to its end, and so has a final model."""
     results = [result for result in record.results if result is not None]  # services and lost workers have none
     nonfinite_steps = [result.nonfinite_step for result in results if result.nonfinite_step is not None]
@@ -378,6 +395,8 @@ def check_finished(record: RunRecord) -> None:
         error = NonFiniteLossError(
             f"the weights became NaN or infinite in step {nonfinite_steps[0]}; lower the learning rate"
         )
+    elif not role.owns_run and (record.interrupted == PREEMPTED or (exit_steps and not record.interrupted)):
+        error = PreemptedError("this node was pre-empted, and has left the job", step=exit_step)
     elif record.interrupted == PREEMPTED:
         error = PreemptedError(
             "the job was pre-empted, and a worker did not finish its step in time for a checkpoint\n"
@@ -404,7 +423,7 @@ def check_finished(record: RunRecord) -> None:
 def make_worker_batches(config: Trainer, ctx: Context, sizes: Sequence[int] | None) -> Batches:
     """Return this worker's data loader. `sizes` are the `Trainer.local_batch_sizes`."""
     shard_index, num_shards = config.strategy.data_shard(ctx.rank, ctx.num_workers)
-    if ctx.elastic is not None:
+    if ctx.node_role.is_elastic:
         return JobBatches(config.task, shard_index, num_shards, config.batch, config.seed)
     plan = config.client_plan(ctx.num_workers)
     if plan.source is None:
@@ -467,7 +486,7 @@ class _WorkerLoop:
 
         self._compiled_blocks = CompiledBlocks(trainer.task, worker.model) if trainer.compile else None
         self._budget = None
-        if ctx.elastic is None and shares_steps(trainer.strategy, ctx.nodes[: ctx.num_workers]):
+        if not ctx.node_role.is_elastic and shares_steps(trainer.strategy, ctx.nodes[: ctx.num_workers]):
             has_equal_shares = batch_sizes is None or max(batch_sizes) - min(batch_sizes) <= 1
             self._budget = StepBudget(
                 self._training, ctx, worker, self._batches, rounds, optimizers, has_equal_shares=has_equal_shares
@@ -495,8 +514,9 @@ class _WorkerLoop:
 
         self._reporter = self._create_reporter(ctx)
         self._history = LossHistory(ctx, trainer.strategy, worker, self._reporter, checkpoint_manager)
-        self._evaluator = self._create_evaluator(ctx, plateau)
         self._work_source = self._budget or self._create_work_source(ctx, rounds)
+        self._evaluator = self._create_evaluator(ctx, plateau)
+        self._has_final_model = False
         self._reporter.to_job_metrics = self._work_source.job_metrics
         state = TrainState(
             worker=worker,
@@ -537,7 +557,10 @@ class _WorkerLoop:
             return SnapshotEvaluator(
                 self._training, settings, ctx, worker, self._run_model, self._reporter, self._clock, self._budget
             )
-        return Evaluator(self._training, settings, ctx, worker, self._run_model, self._reporter, self._clock, plateau)
+        arguments = (self._training, settings, ctx, worker, self._run_model, self._reporter, self._clock, plateau)
+        if isinstance(self._work_source, ElasticWorkSource):
+            return JobEvaluator(*arguments, self._work_source.driver)
+        return Evaluator(*arguments)
 
     def _create_work_source(self, ctx: Context, rounds: Rounds) -> WorkSource:
         trainer = self._trainer
@@ -548,27 +571,18 @@ class _WorkerLoop:
         if not (ctx.elastic.has_membership and isinstance(worker, HookedWorker)):
             raise unsupported_strategy_error(trainer.strategy)
         assert isinstance(self._batches, JobBatches), "see `make_worker_batches`"
-        config = trainer.elastic
-        assert config is not None, "this node has joined with it"
-        splitter = ShareSplitter(self._training, ctx, worker, self._batch_sizes, config.micro_batch)
-        loop = ElasticTaskLoop(
-            ctx.elastic,
-            worker,
-            self._guard,
-            self._average,
-            describe_job(self._training, config, trainer.targets, ctx, worker, splitter),
-            batches=self._batches,
-            reports=StepReports(ctx, trainer.strategy, trainer.batch, trainer.steps),
-            reporter=self._reporter,
-        )
+        assert trainer.elastic is not None, "this node has joined with it"
         return ElasticWorkSource(
             self._training,
+            trainer.elastic,
+            ctx,
             worker,
             rounds,
-            loop,
-            splitter,
-            is_adaptive=self._adapter is not None,
-            standby_steps=config.standby_steps,
+            batches=self._batches,
+            splitter=ShareSplitter(self._training, ctx, worker, self._batch_sizes, trainer.elastic.micro_batch),
+            guard=self._guard,
+            average=self._average,
+            reporter=self._reporter,
         )
 
     def run(self) -> WorkerResult:
@@ -608,15 +622,15 @@ class _WorkerLoop:
 
         if self._work_source.has_left and "preemption" not in requested:  # it left while it waited for work
             requested = {"preemption"}
-            if self._work_source.completed_steps > first_step:
-                self._checkpointer.save_if_due(self._work_source.completed_steps - 1, requested)
+            self._checkpointer.save_if_due(self._work_source.completed_steps - 1, requested)
 
         self._checkpointer.report_completed(wait=True)
         is_finite = self._history.check()
         metrics = {}
         preempted_step = None
         if is_finite and "preemption" in requested:
-            self._work_source.raise_if_lost(is_saved=self._checkpointer.is_enabled)
+            self._work_source.raise_if_failed(is_saved=self._checkpointer.has_saved)
+            self._checkpointer.raise_if_failed()
             preempted_step = self._work_source.completed_steps
         elif is_finite:
             metrics = self._finish()
@@ -636,7 +650,7 @@ class _WorkerLoop:
         return self._work_source.get_work()
 
     def _step(self, work: Work) -> StepResult:
-        result = self._runner.run(work)
+        result = self._runner.run(work, self._work_source.recover)
         self._work_source.finish_work()
         self._complete_before_pause(work.step)
         return self._runner.end(work.step, result, self._clock)
@@ -688,7 +702,7 @@ class _WorkerLoop:
         steps = self._work_source.completed_steps
         self._run_model.forget_job_mean()
         self._evaluator.compare_final_replicas(steps)
-        self._work_source.finish(self._guard.finish_worker)
+        self._has_final_model = self._work_source.finish(self._guard.finish_worker)
         end = 0.0
         if self._targets.can_stop_early:  # reading the clock waits for the GPU
             end = self._clock.now("finish")
@@ -723,12 +737,14 @@ class _WorkerLoop:
             preempted_step=preempted_step,
             job_losses={} if job_history is None else job_history.losses,
             job_events=[] if job_history is None else job_history.events,
+            job_steps=self._work_source.job_steps,
+            has_final_model=self._has_final_model,
             changes=[] if self._adapter is None else list(self._adapter.changes),
         )
 
     def _notes(self) -> list[str]:
         notes = list(self._worker.notes)
-        if self._batch_sizes is not None and self._trainer.elastic is None:
+        if self._batch_sizes is not None and not self._trainer.node_role.is_elastic:
             notes.append(describe_batch_split(self._batch_sizes))
         if self._compiled_blocks is not None:
             notes += self._compiled_blocks.notes()

@@ -54,11 +54,9 @@ class WorkSource:
     Attributes:
         completed_steps: The number of committed steps, which is also the index of the next one.
         waits_for_lost_workers: Whether a step cannot be finished once another worker is gone.
-        job_history: The losses and events of all nodes, if the job has workers outside of this launch.
     """
 
     waits_for_lost_workers = True
-    job_history: JobHistory | None = None
 
     def __init__(self, steps: int, worker: Worker, batches: Batches, rounds: Rounds) -> None:
         self._steps = steps
@@ -90,6 +88,10 @@ class WorkSource:
         """Call as soon as the weights are updated, since this measures the worker's speed."""
         self._rounds.end_step()
 
+    def recover(self, error: Exception) -> StepResult:
+        """Raise `error`, which has interrupted the step, or else return its result so that the loop can save first."""
+        raise error
+
     def discard(self) -> None:
         """Call instead of `commit` if the step has raised `RepeatStep`."""
         return
@@ -103,6 +105,11 @@ class WorkSource:
         return metrics
 
     @property
+    def job_history(self) -> JobHistory | None:
+        """The losses and events of all nodes, if the job has workers outside of this launch."""
+        return None
+
+    @property
     def job_steps(self) -> int:
         """The steps of the whole job so far, including any that this worker has not seen."""
         return self.completed_steps
@@ -112,13 +119,18 @@ class WorkSource:
         """Whether this worker is no longer part of the job, and must save and stop."""
         return False
 
-    def raise_if_lost(self, *, is_saved: bool) -> None:
-        """Raise `RunError` if this worker has left the job because of a failure."""
+    def raise_if_failed(self, *, is_saved: bool) -> None:
+        """Raise the error for which this worker has left the job, if it has."""
         return
 
-    def finish(self, finish_strategy: Callable[[], None]) -> None:
-        """End the job. `finish_strategy` runs the strategy's last exchange."""
+    def finish(self, finish_strategy: Callable[[], None]) -> bool:
+        """End the job, and return whether this worker has its final model.
+
+        Args:
+            finish_strategy: Runs the strategy's last exchange.
+        """
         finish_strategy()
+        return True
 
     def notes(self) -> list[str]:
         """Return remarks for the user on who took part."""

@@ -23,7 +23,7 @@ from geartrain.core.task.definition import Task
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
-from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run import extensions
 from geartrain.trainer.run.arguments import validate_batch_size

@@ -15,7 +15,7 @@ from geartrain.common.units import parse_time
 from geartrain.elastic.invite import Invite
 from geartrain.trainer.callbacks import Callback, CallbackLike, StepMetrics
 from geartrain.trainer.loop.early_stopping import StoppingTargets
-from geartrain.trainer.loop.elastic_task import check_can_join
+from geartrain.trainer.loop.elastic_config import check_can_join
 from geartrain.trainer.run.arguments import argument_type_error, check_positive_number, check_target, require_int
 from geartrain.trainer.run.config import DEFAULT_CHECKPOINT_EVERY, OPTION_SPECS, TrainingOptions, option_values
 from geartrain.trainer.run.run import BaseRun

@@ -29,7 +29,7 @@ from geartrain.core.trace.step_times import WARMUP_STEPS
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.strategies.model_parallel.pipeline import Pipeline
-from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.arguments import format_task
 from geartrain.trainer.run.backend import Backend

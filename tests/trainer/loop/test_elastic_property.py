@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import StepLR
 import geartrain as gt
 from geartrain.elastic import node as node_module
 from geartrain.elastic.protocol import Participant
-from geartrain.trainer.loop.elastic_task import ElasticConfig
+from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from tests.elastic.memory import MemoryServer
 from tests.elastic.test_node import PATIENCE, in_thread, wait_until
