@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
@@ -31,6 +32,9 @@ from geartrain.core.sync.exchange_timer import GivesHint
 from geartrain.core.sync.gradient_sync import hint_if_slow
 from geartrain.core.sync.initial_sync import broadcast_initial_state, check_same_configuration
 
+RESUME_VARIABLE = "GEARTRAIN_RESUME"
+"""The environment variable that stands for the argument `resume`: 1, 0, or the folder of a run."""
+
 _HINT_PATIENCE_SECONDS = 5.0
 
 
@@ -47,6 +51,9 @@ def attach(
     batch_weight: Callable[[], float] | None = None,
     skip_unused: bool = False,
     last_backward: Callable[[], bool] | None = None,
+    checkpoint_dir: str | os.PathLike[str] | None = None,
+    checkpoint_every: int | str | None = None,
+    resume: bool | str | os.PathLike[str] | None = None,
 ) -> AttachedJob:
     """Train `model` across all workers until `job.finish()`, without changing the body of the training loop.
 
@@ -93,6 +100,12 @@ def attach(
             default every `num_microbatches`-th pass is the last.
         skip_unused: If True, a parameter that no worker used keeps `grad=None`, so the optimizer skips it. Adds an
             all-reduce of one byte per parameter tensor. If False, its gradient is zero.
+        checkpoint_dir: The folder or URL for the job's own checkpoints, in which each start has its own `run-N`. By
+            default it is `.geartrain/SCRIPT`, and a script that ends normally after its last step deletes them.
+        checkpoint_every: The steps between them, or a time like "30 min"; 0: none. By default, the main node of an
+            elastic job saves every ten minutes, and when it stops early. Other nodes never do, and a fixed cluster only
+            if one of these three arguments is given. The loop must get its steps from `job.shard` or `job.steps`.
+        resume: Continue the script's last run, or that in this folder. By default, `GEARTRAIN_RESUME` decides.
 
     Raises:
         StrategyError: If the strategy, model and optimizer are incompatible.
@@ -152,6 +165,7 @@ def attach(
 
         driver = _create_driver(strategy, dispatcher, ctx, ctx.num_workers // strategy_ctx.num_workers)
         cleanup.callback(driver.close)
+        _add_checkpoints(driver, scaler, checkpoint_dir, checkpoint_every, resume)
         job = AttachedJob(driver, scaler, cleanup.pop_all())
         cleanup.callback(job.close)
         job.register(schedulers=_as_list(schedulers), state=_as_list(state))
@@ -197,11 +211,32 @@ def _batch_weight_or_equal(batch_weight: Callable[[], float] | None, ctx: Contex
 
 
 def _create_driver(strategy: Strategy, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> StepDriver:
-    if ctx.elastic is None:
-        return StepDriver(dispatcher, ctx, replica_size)
+    if not ctx.node_role.is_elastic:
+        return StepDriver(dispatcher, ctx, replica_size, strategy)
     from geartrain.attach.elastic_driver import ElasticStepDriver
 
     return ElasticStepDriver(dispatcher, ctx, replica_size, strategy)
+
+
+def _add_checkpoints(
+    driver: StepDriver, scaler: GradScaler | None, folder: object, every: object, resume: object
+) -> None:
+    """Let the job write and resume its own checkpoints, as the arguments of `attach` say."""
+    if every == 0:
+        if folder is not None or resume:
+            raise StrategyError("checkpoint_dir and resume need checkpoints; do not set checkpoint_every to 0")
+        return
+    if resume is None:
+        text = os.environ.get(RESUME_VARIABLE, "")
+        resume = {"": False, "0": False, "1": True}.get(text, text)
+    role = driver.ctx.node_role
+    if not role.is_elastic and folder is None and every is None and not resume:
+        return
+    from geartrain.attach.checkpoints import CheckpointOptions, LoopCheckpointer  # most loops need none
+
+    options = CheckpointOptions.parse(folder, every, resume)
+    if role.owns_run:
+        driver.observer = LoopCheckpointer(driver, scaler, options)
 
 
 def _check_can_own_step(strategy: Strategy, user_optimizers: Sequence[Optimizer]) -> None:
@@ -226,7 +261,7 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
         raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers can attach a training loop")
     if not strategy.requirements.attachable:
         raise _not_attachable_error(strategy, ctx.num_workers)
-    if ctx.elastic is not None and not strategy.supports_elastic:
+    if ctx.node_role.is_elastic and not strategy.supports_elastic:
         raise unsupported_strategy_error(strategy)
     if strategy.requirements.dynamic_batch_size and isinstance(loop.batch_weight, ValidatedBatchWeight):
         raise StrategyError(
@@ -247,7 +282,7 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
     for part in optimizers:
         check_optimizer_not_distributed(part)
         # Each worker would choose its step size and number of backward passes from its own loss.
-        if ctx.num_workers > 1 or ctx.elastic is not None:
+        if ctx.num_workers > 1 or ctx.node_role.is_elastic:
             reject_lbfgs(part)
     parameters = trainable_parameters(model)
     if not parameters:

@@ -128,6 +128,11 @@ class BatchSource:
         except TypeError:
             return None
 
+    @property
+    def prefetch_batches(self) -> int:
+        """How many batches the loader's processes load ahead, if they depend on this worker's share."""
+        return 0 if self.is_stream else self.loader.num_workers * (self.loader.prefetch_factor or 0)
+
     # --- order ---
 
     def current_order(self) -> SampleOrder:

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import math
+import os
+import re
 import signal
+import sys
 import threading
 import warnings
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.attach.batch_source import order_checksum
 from geartrain.attach.choice import ChoosesStrategy
@@ -23,43 +26,58 @@ from geartrain.attach.clipping import ClippingLog
 from geartrain.attach.hook_dispatch import HookDispatcher
 from geartrain.attach.learning_rates import LearningRateLog, mean_learning_rate
 from geartrain.attach.registry import ATTACHED_LOOPS
+from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.attach.step_driver import StepDriver
-from geartrain.attach.work_split import BatchShare
+from geartrain.attach.work_split import BatchShare, Microbatch
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
+from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 from geartrain.core.context import Context
-from geartrain.core.elastic import Assignment, ElasticLoop, load_optimizer_options, optimizer_options
+from geartrain.core.elastic import load_optimizer_options, optimizer_options
+from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.recipe.description import describe_loop, find_changes, undo_changes
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
+from geartrain.elastic.driver import (
+    DrivenLoop,
+    ElasticDriver,
+    NodeCapacity,
+    describe_error,
+    identify_local_data,
+    main_report,
+)
 
 logger = logging.getLogger(__name__)
 
 _EXIT_AFTER_SIGTERM = 75
 
+_LEARNING_RATE_ENTRY = re.compile(r"(optimizer|scheduler).*'s (\w+[ _])?lrs?\b")
+"""The entries of a recipe that nodes need not agree on, because they take them from the main node."""
 
-class ElasticStepDriver(StepDriver):
-    """Gets each step and its share from the job's record.
+
+class ElasticStepDriver(StepDriver, DrivenLoop):
+    """Gets each step and its share from the job's `ElasticDriver`.
 
     Attributes:
         max_grad_norm: The loop's clipping, if a library knows it. Nodes must agree on it.
-        best_checkpoint: The score of this node's best checkpoint, and a function that loads it. If any nodes set this,
-            the job ends with the model of the highest score.
-        save_after_leaving: If a library sets it, `finish` calls it before it raises because the node has left the job.
+        settings: A library's options for the other nodes; see `JobSpec`. Set them before the first step.
+        save_after_leaving: If a library sets it, the main node calls it when `finish` is about to raise.
+        on_sums: Called at each commit with the job's totals of `add_sums`.
         job_losses: The mean loss over all nodes, for each round of this node that had a finite one.
         learning_rates: Those of the open round. The nodes compare them.
-        has_live_schedules: Whether the schedules come from a loop that has trained, and not straight from a checkpoint.
     """
 
     def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int, strategy: Strategy) -> None:
-        super().__init__(dispatcher, ctx, replica_size)
+        super().__init__(dispatcher, ctx, replica_size, strategy)
         assert ctx.elastic is not None, "the context has joined a job"
         self.node = ctx.elastic
+        if not self.node.has_membership:
+            raise unsupported_strategy_error(strategy)
         self.max_grad_norm: float | None = None
-        self.best_checkpoint: tuple[float, Callable[[], None]] | None = None
+        self.settings: dict[str, Any] = {}
         self.save_after_leaving: Callable[[], None] | None = None
+        self.on_sums: Callable[[dict[str, float]], None] = lambda sums: None
         self.job_losses: list[float] = []
         self.learning_rates = LearningRateLog()
-        self.has_live_schedules = False
         self._rate_before_update: float | None = None
         self._has_reported_other_rates = False
         self._clipping = ClippingLog()
@@ -67,44 +85,58 @@ class ElasticStepDriver(StepDriver):
         ATTACHED_LOOPS.observe_calls()
         dispatcher.on_optimizer_step = self._log_learning_rate
         dispatcher.after_optimizer_step = self._check_learning_rate_unchanged
-        self._strategy = strategy
-        if not self.node.has_membership:
-            raise unsupported_strategy_error(strategy)
-        self._loop: _UserLoop | None = None  # once the node has begun
-        self._length: int | None = None
+        self._job: ElasticDriver | None = None  # once the node has begun
         self._recipe_changes: dict[str, str | None] = {}
         self._has_joined = False
         self._has_reported_shortfall = False
-        self._held_schedules: tuple[list[Any], list[Any]] | None = None
+        self._has_reported_skip = False
+        self._is_batch_skipped = False  # by the main node, in the open step
+        self._has_pending_interrupt = False
+        self._has_sigterm = False
         self._data_checksum: tuple[int, int] | None = None
-        # Since the last commit, without the open step. They are negative if that commit included the open step.
-        self._uncommitted_samples = 0
-        self._uncommitted_job_samples = 0
-        self._loss_sum: Tensor | float = 0.0
-        self._loss_denominator = 0.0
         self._cleanup = ExitStack()
-        self._leave_on_sigterm()
+        self._handle_signals()
 
-    def _leave_on_sigterm(self) -> None:
+    @property
+    def _driver(self) -> ElasticDriver:
+        assert self._job is not None, "the node has begun"
+        return self._job
+
+    # --- signals ---
+
+    def _handle_signals(self) -> None:
         if threading.current_thread() is not threading.main_thread():
             return
         previous = signal.getsignal(signal.SIGTERM)
+        process = os.getpid()
 
-        def on_signal(signum: int, frame: Any) -> None:
+        def on_sigterm(signum: int, frame: Any) -> None:
+            self._has_sigterm = True
             self.node.leave()
             if callable(previous):
                 previous(signum, frame)
 
-        signal.signal(signal.SIGTERM, on_signal)
+        def on_ctrl_c(signum: int, frame: Any) -> None:
+            # A loader's processes inherit this handler.
+            if self._has_pending_interrupt or not self.dispatcher.is_in_step or os.getpid() != process:
+                self._has_pending_interrupt = False
+                raise KeyboardInterrupt
+            self._has_pending_interrupt = True
+            logger.warning("Stopping after this step. Press Ctrl-C again to stop now.")
+
+        signal.signal(signal.SIGTERM, on_sigterm)
         self._cleanup.callback(signal.signal, signal.SIGTERM, previous or signal.SIG_DFL)
+        # The main node's state must be whole. Another node only leaves.
+        if self.node.is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, on_ctrl_c)
+            self._cleanup.callback(signal.signal, signal.SIGINT, signal.default_int_handler)
 
     # --- joining ---
 
     def set_length(self, num_steps: int) -> None:
-        super().set_length(num_steps)
-        if self._loop is None:
-            self._length = num_steps
-        elif self._length is not None and num_steps > self._length:
+        if self._job is None:
+            super().set_length(num_steps)
+        elif self._length is not None and num_steps > self._length and self.node.is_main:
             raise StrategyError(
                 f"this elastic job has {self._length} steps, but the loop now asks for {num_steps}.\n"
                 "  give its whole length to one call of job.epochs or job.steps"
@@ -117,59 +149,66 @@ class ElasticStepDriver(StepDriver):
         super()._start()
         self._check_schedulers_are_attached("a node that joins skips the earlier steps")
 
-    def _begin(self) -> _UserLoop:
-        strategy = self._strategy
+    def _begin(self) -> ElasticDriver:
+        strategy = self.strategy
         step_hooks = self.dispatcher.step_hooks
         if isinstance(step_hooks, ChoosesStrategy):
             step_hooks.prepare_to_join()
             assert step_hooks.chosen is not None, "an elastic job starts with an exchange"
             strategy = step_hooks.chosen
+        plan = self.plan
+        capacity = NodeCapacity(
+            min_share=min(self._min_samples, plan.batch or 1),
+            max_share=None if plan.max_share is None else plan.max_share * self.ctx.num_workers,
+            needs_share=self.node.is_main,  # only the loop's body applies an update
+            prefetch_steps=plan.prefetch_steps,
+            local_samples=plan.local_samples,
+            data_id=None if plan.local_samples is None else identify_local_data(plan.dataset),
+        )
+        job = ElasticDriver(
+            self.ctx,
+            self,
+            self._model,
+            self.dispatcher.optimizers,
+            self._describe_job(strategy),
+            capacity,
+            steps_per_round=strategy.steps_per_period if strategy is self.strategy else None,
+        )
+        if self.position.order:
+            job.order_checksum = order_checksum(self.position.order)
+        if plan.local_samples is not None:
+            job.local_position = self.position.local_samples_read
+        job.begin(self.step)
+        return job
+
+    def _describe_job(self, strategy: Strategy) -> JobSpec:
+        plan = self.plan
         recipe = describe_loop(
             self._model,
             self.dispatcher.optimizers,
-            [_unwrap_scheduler(scheduler) for scheduler in self.schedulers],
+            [unwrap_scheduler(scheduler) for scheduler in self.schedulers],
             steps=self._length,
-            dataset=self.plan.dataset,
+            dataset=plan.dataset if plan.local_samples is None else None,
             max_grad_norm=self.max_grad_norm,
         )
+        recipe = undo_changes(recipe, self._recipe_changes)
+        recipe = {name: value for name, value in recipe.items() if not _LEARNING_RATE_ENTRY.match(name)}
         recipe["extra state"] = ", ".join(type(item).__name__ for item in self.extra_state) or "none"
-        recipe["local data"] = str(self.plan.local_samples is not None)
-        if self.plan.loss_reduction == "sum":
+        recipe["local data"] = str(plan.local_samples is not None)
+        if plan.loss_reduction == "sum":
             recipe["loss_reduction"] = "sum"
-        spec = JobSpec(
+        return JobSpec(
             name=type(self._model).__name__,
             strategy=str(strategy),
-            chooser=None if strategy is self._strategy else str(self._strategy),
-            recipe=undo_changes(recipe, self._recipe_changes),
-            batch=self.plan.batch,
+            chooser=None if strategy is self.strategy else str(self.strategy),
+            recipe=recipe,
+            settings=self.settings,
+            batch=plan.batch,
             steps=self._length,
-            steps_per_epoch=self.plan.steps_per_epoch,
-            microbatch=self.plan.unit if self.plan.unit > 1 else None,
-            loader_batch=self.plan.loader_batch,
+            steps_per_epoch=plan.steps_per_epoch,
+            microbatch=plan.unit if plan.unit > 1 else None,
+            loader_batch=plan.loader_batch,
         )
-        loop = _UserLoop(self, spec)
-        loop.step = self.step
-        if self.position.order:
-            loop.order_checksum = order_checksum(self.position.order)
-        self.node.begin(loop)
-        self._share_plateau_metrics()
-        return loop
-
-    def _share_plateau_metrics(self) -> None:
-        """Nodes may measure different values, which must not give them different learning rates."""
-        schedulers = [_unwrap_scheduler(scheduler) for scheduler in self.schedulers]
-        if not any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers):
-            return
-        original = ReduceLROnPlateau.step
-
-        def step(scheduler: ReduceLROnPlateau, metrics: Any, *args: Any, **options: Any) -> None:
-            if scheduler in schedulers:
-                metrics = self.mean(float(metrics))
-            original(scheduler, metrics, *args, **options)
-
-        # On the class, because a scheduler's `state_dict` has all attributes of the instance.
-        ReduceLROnPlateau.step = step  # type: ignore[method-assign, assignment]
-        self._cleanup.callback(setattr, ReduceLROnPlateau, "step", original)
 
     # --- steps ---
 
@@ -177,32 +216,32 @@ class ElasticStepDriver(StepDriver):
     def _follows_speed(self) -> bool:
         return True
 
-    @property
-    def _max_node_share(self) -> int | None:
-        return None if self.plan.max_share is None else self.plan.max_share * self.ctx.num_workers
-
-    def begin_step(self) -> BatchShare | None:
-        self._restore_schedules()
-        return super().begin_step()
-
     def _next_share(self) -> BatchShare | None:
-        if self._loop is None:
-            self._loop = self._begin()
-        assignment = self.node.begin_step()
-        self.step = self._loop.step
+        if self._job is None:
+            self._job = self._begin()
+        assignment = self._job.begin_step()
+        self.step = self._job.step
         if assignment is None:
             return None
 
-        assert self.node.record is not None, "this node is a member"
-        members = self.node.record.members
-        if not self._has_joined and members[0].id != self.node.id:
+        if not self._has_joined and not self.node.is_main:
             self._reseed(self.node.seed)
         self._has_joined = True
+        if (position := self._job.take_saved_local_position()) is not None:
+            self.position.local_samples_read = position
         if self.plan.batch is None:
             return self._whole_batch()
+        members = self._job.record.members
         self.total_local_samples = sum(member.local_samples or 0 for member in members)
         self._report_shortfall(members, self.plan.batch)
         return replace(self._whole_batch(), start=assignment.start, stop=assignment.stop)
+
+    def planned_share(self, steps_ahead: int) -> BatchShare:
+        share = super().planned_share(steps_ahead)
+        if steps_ahead == 0:
+            return share
+        planned = self.node.planned_share(self._completed_steps + steps_ahead)
+        return replace(share, start=planned.start, stop=planned.stop)
 
     def _report_shortfall(self, members: Sequence[Member], batch: int) -> None:
         capacity = sum(batch if member.max_share is None else member.max_share for member in members)
@@ -214,6 +253,15 @@ class ElasticStepDriver(StepDriver):
                 stacklevel=1,
             )
         self._has_reported_shortfall = capacity < batch
+
+    def assign(self, microbatches: Sequence[Microbatch], num_job_samples: int) -> list[float]:
+        # A step stays open after a `break`, and then gets the next epoch's samples instead.
+        self._driver.add_samples(-self._num_samples, -self._num_job_samples)
+        factors = super().assign(microbatches, num_job_samples)
+        self._driver.add_samples(self._num_samples, self._num_job_samples)
+        if self.plan.local_samples is not None:
+            self._driver.local_position = self.position.local_samples_read
+        return factors
 
     def _weight_of_items(self, count: float) -> float:
         return count / (self.plan.batch or 1)  # the exchange divides by the sum of the weights
@@ -227,10 +275,12 @@ class ElasticStepDriver(StepDriver):
         weight = self.dispatcher.assigned_weight
         if weight is None:
             weight = 1.0
-        if weight == 0:  # the loss of a batch without tokens may be NaN
-            return
-        self._loss_sum = self._loss_sum + weight * loss.detach().float()
-        self._loss_denominator += weight
+        if self._job is not None:
+            self._job.add_loss(weight * loss.detach().float(), weight)
+
+    def add_sums(self, values: Mapping[str, float]) -> None:
+        """Count values of this worker, which the next commit adds up over all workers for `on_sums`."""
+        self._driver.sums.update(values)
 
     def job_metrics(self) -> dict[str, float]:
         """Return the job's latest `loss`, `samples_per_second` and `num_nodes`, as far as they are known."""
@@ -242,12 +292,12 @@ class ElasticStepDriver(StepDriver):
 
     def _log_learning_rate(self, optimizer: Optimizer) -> None:
         # The recipe covers schedulers, and the comparison of the weights covers synchronous training.
-        if self._loop is None or self._share is None or self.schedulers or self.dispatcher.step_hooks.sums_gradients:
+        if self._job is None or self._share is None or self.schedulers or self.dispatcher.step_hooks.sums_gradients:
             return
         if self.dispatcher.has_overflow:
             self.learning_rates.note_skipped_step()
         self._rate_before_update = mean_learning_rate(optimizer)
-        self.learning_rates.add(self._loop.step, self.dispatcher.optimizers.index(optimizer), self._rate_before_update)
+        self.learning_rates.add(self._job.step, self.dispatcher.optimizers.index(optimizer), self._rate_before_update)
 
     def _check_learning_rate_unchanged(self, optimizer: Optimizer) -> None:
         if self._rate_before_update is not None and mean_learning_rate(optimizer) != self._rate_before_update:
@@ -258,16 +308,38 @@ class ElasticStepDriver(StepDriver):
         self.learning_rates.note_skipped_step()
         super()._skip_step()
 
+    def _skip_batch(self) -> None:
+        """The other nodes wait for this one's part of the step, so it sends an empty one."""
+        self.learning_rates.note_skipped_step()
+        self._driver.add_samples(-self._num_samples)
+        self._num_samples = 0
+        self._driver.has_skipped = self.dispatcher.step_hooks.sums_gradients and not self.dispatcher.has_synced
+        if self._driver.has_skipped and not self.node.is_main and not self._has_reported_skip:
+            self._has_reported_skip = True
+            logger.warning(
+                "The loop has skipped its batch in step %d. Unless the main node does so too, "
+                "this node's share is dropped, and it downloads the job's state again",
+                self.step + 1,
+            )
+        self.dispatcher.skip_batch()
+
+    def _measure_step(self) -> None:
+        if self.dispatcher.has_stepped:
+            self._driver.add_time(self._num_samples * self.ctx.num_workers, self.dispatcher.compute_seconds)
+
     def _end_step(self) -> None:
         super()._end_step()
+        if self._is_batch_skipped:  # this loop may have stepped its schedulers, unlike the main node's
+            self._is_batch_skipped = False
+            self._restore_schedules()
         self._clipping.end_step(has_stepped=self.dispatcher.has_stepped)
         self.has_live_schedules = True
-        self._uncommitted_samples += self._num_samples
-        self._uncommitted_job_samples += self._num_job_samples
-        self._num_samples = 0
-        self._num_job_samples = 0
-        if self._loop is not None:
-            self.node.end_step()
+        self._driver.end_step()
+        if self.node.has_left:  # the script may run for long before its `finish`
+            self.observer.save_before_exit()
+        if self._has_pending_interrupt:
+            self._has_pending_interrupt = False
+            raise KeyboardInterrupt
 
     def mean(self, value: float) -> float:
         own = super().mean(value)
@@ -280,199 +352,127 @@ class ElasticStepDriver(StepDriver):
             return own
         return float(sum(mean * workers for mean, workers in means) / sum(workers for _, workers in means))
 
-    def enter_running_epoch(self) -> None:
-        if self.has_live_schedules:  # they already have the effect of that code, such as `lr *= 0.1`
-            self.hold_schedules()
+    # --- rounds; see `DrivenLoop` ---
 
-    def hold_schedules(self) -> None:
-        """The loop now runs its code between two epochs, whose effect on the schedules must be undone."""
-        states = [scheduler.state_dict() for scheduler in self.schedulers]
-        options = [optimizer_options(optimizer) for optimizer in self.dispatcher.optimizers]
-        self._held_schedules = copy.deepcopy((states, options))
+    def tensors(self) -> dict[str, Tensor]:
+        state = self._model.state_dict()
+        tensors = {name: local_tensor(value) for name, value in state.items() if isinstance(value, Tensor)}
+        return tensors | self.extra_tensors()
 
-    def _restore_schedules(self, *, keep_holding: bool = False) -> None:
-        if self._held_schedules is None:
-            return
-        states, options = copy.deepcopy(self._held_schedules)
-        for scheduler, state in zip(self.schedulers, states, strict=True):
-            scheduler.load_state_dict(state)
-        for optimizer, groups in zip(self.dispatcher.optimizers, options, strict=True):
-            load_optimizer_options(optimizer, groups)
-        if not keep_holding:
-            self._held_schedules = None
-
-    # --- rounds ---
-
-    @property
-    def _node_speed(self) -> float | None:
-        speed = self._meter.speed
-        return None if speed is None else speed * self.ctx.num_workers
-
-    def introduce(self, member: Member) -> Member:
-        """Implement `ElasticLoop.introduce`."""
-        return member.replace(
-            speed=self._node_speed,
-            min_share=min(self._min_samples, self.plan.batch or 1),
-            max_share=self._max_node_share,
-            local_samples=self.plan.local_samples,
-        )
-
-    def speed_after_standby(self, steps: int) -> float | None:
-        """Implement `ElasticLoop.speed_after_standby`."""
-        self._meter.skip(steps)
-        return self._node_speed
-
-    def report(self) -> Report:
-        """Implement `ElasticLoop.report`."""
-        samples = max(0, self._uncommitted_samples + self._num_samples)
-        return Report(
-            samples=samples,
-            job_samples=max(0, self._uncommitted_job_samples + self._num_job_samples),
-            compute_seconds=samples / (self._meter.speed or float("inf")),
-            speed=self._node_speed,
-            loss_sum=float(self._loss_sum),
-            loss_denominator=self._loss_denominator,
-            max_share=self._max_node_share,
+    def complete_report(self, report: Report) -> Report:
+        options = None
+        if self.node.is_main:
+            groups = [optimizer_options(optimizer) for optimizer in self.dispatcher.optimizers]
+            options = (self._driver.step, dump_tagged_json(groups, _encode_tensor).decode())
+        return report.replace(
             has_overflow=self.dispatcher.has_overflow,
             data_checksum=self._data_checksum,
             learning_rates=self.learning_rates.report(),
             clipping=None if self.dispatcher.step_hooks.sums_gradients else self._clipping.report(),
+            optimizer_options=options,
         )
 
     def on_commit(self, record: JobRecord) -> None:
-        """Implement `ElasticLoop.on_commit`."""
-        self._clear_report()
-        if self.dispatcher.is_syncing and any(report.has_overflow for report in record.reports.values()):
-            self.dispatcher.has_overflow = True
+        self.learning_rates.clear()
         has_new_loss = any(report.loss_denominator > 0 for report in record.reports.values())
         if has_new_loss and record.loss is not None and math.isfinite(record.loss):
             self.job_losses.append(record.loss)
+        sums = Counter[str]()
+        for report in record.reports.values():
+            sums.update(report.sums)
+        self.on_sums(dict(sums))
         self._report_other_learning_rates(record)
+        self._follow_main_node(main_report(record))
+
+    def _follow_main_node(self, main: Report) -> None:
+        """Take over its learning rates, which may depend on what only it knows, such as its evaluations."""
+        if main.optimizer_options is None or (self.node.is_main and self.ctx.rank == 0):
+            return
+        step, text = main.optimizer_options
+        if step == self._driver.step:  # with a delay, it may have completed the round in an earlier step
+            groups = load_tagged_json(text.encode(), {"$tensor": torch.tensor})
+            for optimizer, options in zip(self.dispatcher.optimizers, groups, strict=True):
+                load_optimizer_options(optimizer, options)
+        if main.has_skipped and self.dispatcher.is_syncing:
+            self._is_batch_skipped = True
+            self.hold_schedules()
 
     def _report_other_learning_rates(self, record: JobRecord) -> None:
         """Examine a difference for which this node was not evicted at once; see `LearningRates.may_differ`."""
-        senior = next((member for member in record.members if member.id in record.reports), None)
-        if senior is None or senior.id == self.node.id or self.ctx.rank > 0:
+        if self.node.is_main or self.ctx.rank > 0:
             return
-        self.learning_rates.compare_with(record.reports[senior.id].learning_rates, senior.name)
+        main_rates = main_report(record).learning_rates
+        main_name = record.members[0].name
+        self.learning_rates.compare_with(main_rates, main_name)
         if self._has_reported_other_rates:
             return
-        own = record.reports[self.node.id].learning_rates
-        if difference := own.difference_from(record.reports[senior.id].learning_rates, senior.name):
+        if difference := record.reports[self.node.id].learning_rates.difference_from(main_rates, main_name):
             self._has_reported_other_rates = True
             logger.warning("This node may have another schedule: %s; compute it from job.step", difference)
 
-    def _clear_report(self) -> None:
-        self.learning_rates.clear()
-        self._uncommitted_samples = -self._num_samples
-        self._uncommitted_job_samples = -self._num_job_samples
-        self._loss_sum = 0.0
-        self._loss_denominator = 0.0
+    def skip_update(self) -> None:
+        if self.dispatcher.is_syncing:
+            self.dispatcher.has_overflow = True
 
     # --- state ---
 
     def shared_state_dict(self) -> dict[str, Any]:
-        return {**super().shared_state_dict(), "schedule_lag": self.learning_rates.max_lag}
+        own = {"schedule_lag": self.learning_rates.max_lag, "has_live_schedules": self.has_live_schedules}
+        return {**super().shared_state_dict(), **own}
 
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         super().load_shared_state_dict(state)
-        self._clear_report()
+        self.has_live_schedules = state.get("has_live_schedules", False)
         self._data_checksum = None
+        self.learning_rates.clear()
         self.learning_rates.restart(state.get("schedule_lag", 0))  # a fixed cluster saves none
         self.dispatcher.loaded_weights.has_loaded_state = True
 
     def state_dict(self) -> dict[str, Any]:
-        self._restore_schedules(keep_holding=True)
-        node_state = {} if self._loop is None else self.node.state_dict()
+        node_state = {} if self._job is None else self.node.state_dict()
         changes = self._recipe_changes
-        if self._loop is not None:
-            changes = find_changes(self._loop.spec.recipe, self._model, self.dispatcher.optimizers)
+        if self._job is not None:
+            changes = find_changes(self._job.spec.recipe, self._model, self.dispatcher.optimizers)
         return {**super().state_dict(), "recipe_changes": changes, "node": node_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if self._loop is not None:
-            raise StrategyError("one node cannot move an elastic job to a checkpoint; load it before the first step")
+        if self._job is not None:
+            raise StrategyError("an elastic job cannot move to a checkpoint; load it before the first step")
         super().load_state_dict(state)
+        self.has_live_schedules = False
         self._recipe_changes = state.get("recipe_changes", {})
-        self.node.load_state_dict(state.get("node", {}))
+        if self.node.is_main and state.get("node"):
+            self.node.load_state_dict(state["node"])
 
     # --- the end ---
 
-    def finish(self) -> None:
-        self.end_step_if_taken()
-        self._restore_schedules()
-        if self._loop is None:
-            self._loop = self._begin()
-        self._share = None
-        self.node.finish(self._finish_strategy)
-        self.step = self._loop.step
-        if self.node.final_step is not None:
+    def _finish(self) -> None:
+        if not self.node.is_main and self.dispatcher.is_in_step:  # it was interrupted in the middle of an exchange
             return
-        if self.save_after_leaving is not None:
+        if self._job is None:
+            self._job = self._begin()
+        self._share = None
+        has_final_model = self._job.finish(self.dispatcher.finish)
+        self.step = self._job.step
+        if has_final_model:
+            return
+        if self.node.is_main and self.save_after_leaving is not None:
             self.save_after_leaving()
         if self.node.failure is not None:
             raise RunError(f"this node has left the job after step {self.step}: {self.node.failure}", step=self.step)
-        logger.warning("This node has left the job after step %d, because it received SIGTERM", self.step)
-        raise SystemExit(_EXIT_AFTER_SIGTERM)
-
-    def _finish_strategy(self) -> None:
-        assert self._loop is not None, "the node has begun"
-        self.dispatcher.finish()
-        if self.best_checkpoint is not None and self.node.is_main:
-            _, load = self.best_checkpoint
-            load()
-            self._loop.has_final_model = True
+        if self._has_sigterm or self.node.is_main:
+            logger.warning("This node has left the job after step %d, because it received SIGTERM", self.step)
+            raise SystemExit(_EXIT_AFTER_SIGTERM)
+        logger.warning("This node has left the job after step %d, so its model is not the final one", self.step)
 
     def close(self) -> None:
-        super().close()
-        self.node.close()
-        self._cleanup.close()
+        error = sys.exception() or getattr(sys, "last_value", None)
+        try:
+            super().close()
+        finally:
+            self.node.close(None if error is None else describe_error(error))
+            self._cleanup.close()
 
 
-def _unwrap_scheduler(scheduler: Any) -> Any:
-    return getattr(scheduler, "scheduler", scheduler)  # Accelerate wraps it
-
-
-class _UserLoop(ElasticLoop):
-    """What the node sees of an `ElasticStepDriver`."""
-
-    def __init__(self, driver: ElasticStepDriver, spec: JobSpec) -> None:
-        super().__init__(driver.dispatcher.strategy_loop.model, driver.dispatcher.optimizers, spec)
-        self._driver = driver
-
-    def introduce(self, member: Member) -> Member:
-        return self._driver.introduce(member)
-
-    def tensors(self) -> dict[str, Tensor]:
-        return super().tensors() | self._driver.extra_tensors()
-
-    def round_weight(self, assignment: Assignment) -> float:
-        if self.spec.batch is None:
-            return assignment.fraction
-        return 1.0  # the workers' weights are already relative to the whole job
-
-    def report(self) -> Report:
-        return self._driver.report()
-
-    def on_commit(self, record: JobRecord) -> None:
-        self._driver.on_commit(record)
-
-    def speed_after_standby(self, steps: int) -> float | None:
-        return self._driver.speed_after_standby(steps)
-
-    def skip_update(self) -> None:
-        dispatcher = self._driver.dispatcher
-        if dispatcher.is_syncing:
-            dispatcher.has_overflow = True
-
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            **super().state_dict(),
-            "loop": self._driver.shared_state_dict(),
-            "has_live_schedules": self._driver.has_live_schedules,
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._driver.load_shared_state_dict(state["loop"])
-        self._driver.has_live_schedules = state["has_live_schedules"]
-        super().load_state_dict(state)
+def _encode_tensor(value: Tensor) -> dict[str, Any]:
+    return {"$tensor": value.tolist()}

@@ -72,6 +72,7 @@ class HookDispatcher:
         num_uncounted_steps: The strategy's steps since the job last reset this number.
         compute_seconds: The time of a timed iteration so far, without that in the strategy.
         is_syncing: Whether the strategy is synchronizing gradients right now.
+        is_updating: Whether an optimizer or the strategy is changing the weights right now.
         has_overflow: In an elastic job, whether a scaled gradient has overflowed in this step on any node.
         has_changed_exchange: Whether `auto` has replaced the exchange that it first chose.
         on_optimizer_step: Called before each of the loop's optimizers steps, even if a scaler skips the update.
@@ -109,6 +110,7 @@ class HookDispatcher:
         self.num_uncounted_steps = 0
         self.compute_seconds = 0.0
         self.is_syncing = False
+        self.is_updating = False
         self.has_overflow = False
         self.has_changed_exchange = False
         self._needs_common_scale = False
@@ -116,7 +118,7 @@ class HookDispatcher:
         self.after_optimizer_step: Callable[[Optimizer], None] = lambda optimizer: None
         self.on_loss: Callable[[torch.Tensor], None] = lambda loss: None
         self.on_clip: Callable[[str], None] = lambda limit: None
-        self._is_elastic = ctx.elastic is not None
+        self._is_elastic = ctx.node_role.is_elastic
         self._in_iteration = False
         self._compute_start: float | None = None
         self._stepped_optimizers: set[Optimizer] = set()  # in the strategy's current step
@@ -259,6 +261,54 @@ class HookDispatcher:
             self.compute_seconds += self._ctx.clock.now() - self._compute_start
         yield
         self.restart_timer()
+
+    @property
+    def has_synced(self) -> bool:
+        """Whether the strategy has all the gradients that the loop has computed in this step, and there are some."""
+        return self._grads_synced and self._backward_count == 0
+
+    @property
+    def has_unsynced_gradients(self) -> bool:
+        """Whether the loop has run some of a step's backward passes, but not the last."""
+        return self._backward_count > 0
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether the loop is between the first backward pass of a step and the end of its update."""
+        return self._backward_count > 0 or self._grads_synced or self.is_syncing or self.is_updating
+
+    def skip_batch(self) -> None:
+        """End an iteration of an elastic job in which the loop has taken no optimizer step, as after `continue`."""
+        has_gradients = self.has_synced or self.has_unsynced_gradients
+        if self.has_synced:
+            self._reject_accumulation()
+        elif self.has_unsynced_gradients:  # the loop keeps these for its next step
+            self._sync_gradients()
+        if has_gradients and self.step_hooks.sums_gradients:
+            self._mark_next_step()
+        else:
+            self.skip_step()
+            if self.step_hooks.sums_gradients:  # they are the other nodes' now
+                self._loop.optimizer.zero_grad(set_to_none=True)
+        self._grads_synced = False
+        self.has_overflow = False
+
+    def _reject_accumulation(self) -> None:
+        """Make the next backward pass raise if the loop has kept the gradients of a step that it has not taken."""
+        parameter = next((each for each in self._parameters if each.requires_grad and each.grad is not None), None)
+        if parameter is None:
+            return
+
+        def check(gradient: torch.Tensor) -> None:
+            handle.remove()
+            if parameter.grad is not None and parameter.grad.any():
+                raise self._make_run_error(
+                    "the loop adds up the gradients of several batches, each of which the job has counted as a step.\n"
+                    "  to accumulate gradients, give attach num_microbatches; to skip a batch, clear them"
+                )
+
+        handle = parameter.register_hook(check)
+        self._handles.append(handle)
 
     def _check_in_iteration(self) -> None:
         if self._in_iteration or not (self._is_elastic or self.step_hooks.pace is not None):
@@ -416,6 +466,7 @@ class HookDispatcher:
             self.loaded_weights.notify_strategy()
             self.step_hooks.before_step()
         self.on_optimizer_step(optimizer)
+        self.is_updating = True
 
     def _check_trainable_parameters_unchanged(self, optimizer: Optimizer) -> None:
         parameters = {id(p): p for p in self._loop.model.parameters()}
@@ -457,6 +508,7 @@ class HookDispatcher:
         self._stepped_optimizers.add(optimizer)
         if len(self._stepped_optimizers) == len(self.optimizers):
             self._end_strategy_step()
+        self.is_updating = False
 
     def _end_strategy_step(self) -> None:
         self._stepped_optimizers.clear()

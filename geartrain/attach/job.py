@@ -54,8 +54,7 @@ class AttachedJob:
     @property
     def is_main(self) -> bool:
         """Whether this process should evaluate, log and save: rank 0, and in an elastic job, that of the main node."""
-        node = self.ctx.elastic
-        return self.ctx.rank == 0 and (node is None or node.is_main)
+        return self.ctx.rank == 0 and self.ctx.node_role.owns_run
 
     def register(self, *, schedulers: Sequence[Any] = (), state: Sequence[Any] = ()) -> None:
         """Add objects that were created after `attach`, which describes the arguments. Call before the first step."""
@@ -194,7 +193,7 @@ class AttachedJob:
     @property
     def _decides_position(self) -> bool:
         """Other nodes get their position from the main node, whatever checkpoint their script has found."""
-        return self.ctx.elastic is None or self.ctx.elastic.is_main
+        return self.ctx.node_role.owns_run
 
     def _check_not_exhausted(self, unit: str, values: range, position: int) -> None:
         """A first call may find nothing to do, if the script has resumed a finished job."""
@@ -273,8 +272,10 @@ class AttachedJob:
     def finish(self) -> None:
         """End the job, give this worker its final model, and detach the strategy. Later calls do nothing.
 
+        Only the main node ends an elastic job. Another node that calls this earlier leaves, with the model that it has.
+
         Raises:
-            RunError: If this node has lost its elastic job. Its loops have then ended early, so save before this call.
+            RunError: If this node has lost its elastic job. Its loops have then ended early.
             SystemExit: With code 75, if it has left after SIGTERM.
         """
         if not self._is_attached:

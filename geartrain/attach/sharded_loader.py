@@ -82,7 +82,8 @@ class ShardedLoader:
             max_share=max_share,
             local_samples=len(source.dataset) if local else None,
             steps_per_epoch=steps_per_epoch,
-            dataset=None if local else source.dataset,
+            dataset=source.dataset,
+            prefetch_steps=source.prefetch_batches,
             loss_reduction=loss_reduction,
             coupled_loss=coupled_loss,
         )
@@ -198,7 +199,7 @@ class ShardedLoader:
                 factors=factors,
                 accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,
             )
-            driver.end_iteration(ticket, must_step=not ends_epoch)
+            driver.end_iteration(ticket, ends_epoch=ends_epoch)
             if ends_epoch:
                 return
             share = driver.begin_step()
@@ -235,11 +236,9 @@ class ShardedLoader:
                 return None
             return step, self._split(step.batches, share)
 
-        return _Reader(self._source, steps, take_step)
+        return _Reader(self._source, steps, take_step, self._driver.planned_share)
 
     def _advance(self, samples: StepSamples) -> None:
-        if self._is_local:
-            self._position.local_samples_read += sum(len(batch) for batch in samples.batches)
         if samples.next_order is None:
             self._position.index += 1
             self._unfinished_epoch = self._position.epoch
@@ -254,8 +253,10 @@ class ShardedLoader:
 
     def _read_local_step(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
         if self._local_reader is None:
-            self._local_reader = _Reader(self._source, self._endless_local_samples(), self._take_local_step)
+            items = self._endless_local_samples()
+            self._local_reader = _Reader(self._source, items, self._take_local_step, self._driver.planned_share)
         samples, microbatches, batches = self._local_reader.read(share)
+        self._position.local_samples_read += sum(len(batch) for batch in samples.batches)
         if self._position.index + 1 >= self._num_local_steps(share.total_local_samples):
             samples = replace(samples, next_order=self._position.order)
         return samples, microbatches, batches
@@ -293,11 +294,12 @@ _TakenStep = tuple[StepSamples, list[Microbatch]]
 
 
 class _Reader:
-    """Loads steps. Worker processes prefetch on the assumption that the share stays the same, and restart if not.
+    """Loads steps. Worker processes prefetch the planned shares, and restart only if the plan has changed.
 
     Args:
         items: What `take_step` consumes.
         take_step: Returns the next step and this worker's part of it, or None at the end.
+        planned_share: See `StepDriver.planned_share`.
 
     Attributes:
         index: The number of steps that were read or skipped.
@@ -309,11 +311,13 @@ class _Reader:
         source: BatchSource,
         items: Iterator[Any],
         take_step: Callable[[Iterator[Any], BatchShare], _TakenStep | None],
+        planned_share: Callable[[int], BatchShare],
     ) -> None:
         self._source = source
         self._items = items
         self._take_step = take_step
-        self._share: BatchShare | None = None
+        self._planned_share = planned_share
+        self._requested: deque[BatchShare] | None = None  # the shares of the steps that are being prefetched
         source.renew_workers()
         self._loaded: Iterator[Any] = iter(())
         self.index = 0
@@ -322,16 +326,16 @@ class _Reader:
     def skip_to(self, index: int) -> None:
         deque(itertools.islice(self._items, index - self.index), maxlen=0)
         self.index = index
-        self._share = None
+        self._requested = None
 
     def read(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
-        is_restart = not self._source.is_stream and share != self._share
+        has_other_share = self._requested is None or (len(self._requested) > 0 and self._requested[0] != share)
+        is_restart = has_other_share and not self._source.is_stream
         self.has_waited_for_workers = self._source.loader.num_workers > 0 and (is_restart or self.index == 0)
         if is_restart:
-            self._share = share
+            self._requested = deque()
             self._items, ahead = itertools.tee(self._items)
-            steps = iter(partial(self._take_step, ahead, share), None)
-            self._loaded = self._source.load_indices(part.samples for _, parts in steps for part in parts)
+            self._loaded = self._source.load_indices(self._request_indices(ahead, self._requested))
         taken = self._take_step(self._items, share)
         if taken is None:
             raise RunError(
@@ -343,5 +347,18 @@ class _Reader:
         if self._source.is_stream:
             batches = [self._source.loader.collate_fn(list(microbatch.samples)) for microbatch in microbatches]
         else:
+            assert self._requested is not None, "the loader has started"
             batches = [next(self._loaded) for _ in microbatches]
+            self._requested.popleft()
         return samples, microbatches, batches
+
+    def _request_indices(self, items: Iterator[Any], requested: deque[BatchShare]) -> Iterator[Sequence[Any]]:
+        """Yield the samples of each micro-batch from the open step on. The loader advances this only within `read`."""
+        while True:
+            share = self._planned_share(len(requested))
+            step = self._take_step(items, share)
+            if step is None:
+                return
+            requested.append(share)
+            for microbatch in step[1]:
+                yield microbatch.samples

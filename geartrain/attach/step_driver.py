@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -16,12 +17,15 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.fsdp_replicas import is_only_fsdp
 from geartrain.attach.registry import ATTACHED_LOOPS
+from geartrain.attach.schedules import Schedules, copy_schedules, load_schedules
 from geartrain.attach.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.context import Context
 from geartrain.core.model.local_shards import is_dtensor, local_tensor
+from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 from geartrain.core.splits import share_ranges
 from geartrain.core.stateful import on_devices_of
+from geartrain.core.strategy import Strategy
 from geartrain.core.task.rng import seed_rng
 from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
@@ -31,6 +35,9 @@ if TYPE_CHECKING:
 
 _MEASURED_STEPS = 5
 """Under `auto`, workers divide the batch by their speeds once, after this many steps. Chosen, not measured."""
+
+_TRAINED_OPTIMIZERS = weakref.WeakSet[Any]()
+"""Those of this process's earlier jobs, with which a script may begin another."""
 
 
 @dataclass
@@ -57,6 +64,25 @@ class LoaderPosition:
         self.order = order
 
 
+class StepObserver:
+    """What a `StepDriver` calls around its steps, on all workers. The defaults do nothing."""
+
+    def start(self) -> None:
+        """Called before the first step. It may load a checkpoint."""
+
+    def before_step(self) -> None:
+        """Called once the script has run all its code for the previous step and epoch."""
+
+    def save_before_exit(self) -> None:
+        """Called if the loop is about to stop early. It must not wait for other workers, which may be gone."""
+
+    def finish(self, *, is_complete: bool) -> None:
+        """Called before the job's last exchanges, with whether the loop has taken all the steps that it announced."""
+
+    def close(self) -> None:
+        """Called once, even after an error."""
+
+
 class StepDriver:
     """The steps of a job whose workers never change. `ElasticStepDriver` extends it to nodes that come and go.
 
@@ -69,6 +95,8 @@ class StepDriver:
 
     Attributes:
         schedulers, extra_state: The objects that follow the job's steps.
+        observer: Writes the job's own checkpoints, if it has any.
+        has_live_schedules: Whether the schedules include the effect of the script's code for the start of this epoch.
         get_initial_order: Set by a sharded loader.
         on_step_end: Called once, when the open step ends.
         num_ended_steps: Counts the steps of this process, and so identifies the open one.
@@ -76,8 +104,13 @@ class StepDriver:
         rows: This worker's positions in the global batch, during `steps`.
     """
 
-    def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> None:
+    def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int, strategy: Strategy) -> None:
         self.dispatcher = dispatcher
+        self.strategy = strategy
+        self.observer = StepObserver()
+        self.has_live_schedules = False
+        self._held_schedules: Schedules | None = None
+        self._length: int | None = None
         self.ctx = ctx
         self.plan = WorkPlan()
         self.position = LoaderPosition()
@@ -110,7 +143,7 @@ class StepDriver:
     @property
     def is_alone(self) -> bool:
         """Whether this worker is the job's only one, for good."""
-        return self.ctx.num_workers == 1 and self.ctx.elastic is None
+        return self.ctx.num_workers == 1 and not self.ctx.node_role.is_elastic
 
     @property
     def step(self) -> int:
@@ -177,13 +210,16 @@ class StepDriver:
 
     def set_length(self, num_steps: int) -> None:
         """Tell the job how many steps it has in all."""
+        self._length = num_steps
         step_hooks = self.dispatcher.step_hooks
         if isinstance(step_hooks, ChoosesStrategy):
             step_hooks.set_remaining_steps(num_steps - self.step)
 
     def _start(self) -> None:
         """Prepare the first step. The loop may have loaded a checkpoint since `attach`."""
-        if self.plan.batch is not None and len(set(steps := self._all_gather(self.step))) > 1:
+        self.observer.start()
+        self._check_optimizers_not_ahead()
+        if self.plan.batch is not None and len(set(steps := self.all_gather(self.step))) > 1:
             raise RunError(
                 f"the workers have loaded checkpoints of the steps {min(steps):.0f} to {max(steps):.0f}.\n"
                 "  load checkpoints of the same step on all"
@@ -199,6 +235,19 @@ class StepDriver:
             self._reseed(self.ctx.rank)
         if self.dispatcher.step_hooks.pace is not None:
             self._check_schedulers_are_attached("with period_seconds, a slow worker skips steps")
+
+    def _check_optimizers_not_ahead(self) -> None:
+        """The job would repeat the data and the steps of a script that has resumed without telling it."""
+        if self.step > 0 or self.position.epoch > 0 or not self.ctx.node_role.owns_run:
+            return
+        for optimizer in self.dispatcher.optimizers:
+            count = num_optimizer_steps(optimizer)
+            if count and optimizer not in _TRAINED_OPTIMIZERS:
+                raise StrategyError(
+                    f"the optimizer has already taken {count} step(s), but the job would start at its first.\n"
+                    "  to continue, loop over job.epochs(start, stop) or job.steps(start, stop), or load "
+                    "job.state_dict();\n  to begin a new training, do not load the optimizer's state"
+                )
 
     def _reseed(self, salt: int) -> None:
         """Workers of a seeded script would otherwise draw the same noise, dropout masks and random batches."""
@@ -236,7 +285,7 @@ class StepDriver:
                     self.dispatcher.scale_gradients(batch_size / len(self.rows))
             ticket = self.num_ended_steps
             yield self.step
-            self.end_iteration(ticket, must_step=True)
+            self.end_iteration(ticket)
 
     def _skip_step(self) -> None:
         self.dispatcher.skip_step()
@@ -247,6 +296,7 @@ class StepDriver:
 
     def begin_step(self) -> BatchShare | None:
         """Return the share of the next step, or None if there is none. This may move `step` and `position`."""
+        self._restore_schedules()
         self.end_step_if_taken()
         if self._share is not None or self.has_ended:
             return self._share
@@ -254,12 +304,19 @@ class StepDriver:
         if not self._has_started:
             self._start()
             self._has_started = True
+        self.observer.before_step()
         self._share = self._next_share()
         self._num_samples = 0
+        self._num_job_samples = 0
         if self._share is None:
             self.has_ended = True
         else:
             self.dispatcher.begin_iteration(is_timed=self._follows_speed)
+        return self._share
+
+    def planned_share(self, steps_ahead: int) -> BatchShare:
+        """Return the share that the step `steps_ahead` after the open one will have, as far as that is known."""
+        assert self._share is not None, "a step is open"
         return self._share
 
     def assign(self, microbatches: Sequence[Microbatch], num_job_samples: int) -> list[float]:
@@ -288,29 +345,43 @@ class StepDriver:
         self.dispatcher.assigned_weight = self._weight_of_items(count)
 
     def _weight_of_items(self, count: float) -> float:
-        return count / (sum(self._all_gather(count)) or 1)
+        return count / (sum(self.all_gather(count)) or 1)
 
     def end_step_if_taken(self) -> None:
         """End the open step if an optimizer has stepped in it."""
         if self._share is not None and self.dispatcher.has_stepped:
             self._end_step()
 
-    def end_iteration(self, ticket: int, *, must_step: bool) -> None:
+    def end_iteration(self, ticket: int, *, ends_epoch: bool = False) -> None:
         """End the step that was open when `num_ended_steps` was `ticket`, unless that has happened."""
         if ticket != self.num_ended_steps or self._share is None:
             return
-        if must_step and not self.dispatcher.has_stepped and not self.is_alone:
-            raise RunError(
-                "the loop asks for the data of the next step, but has not called optimizer.step() for this one.\n"
-                "  to accumulate gradients, give attach num_microbatches; to evaluate, use the unsharded loader",
-                step=self.step,
-            )
+        # An epoch may end in the middle of an accumulation, whose gradients all workers then carry over.
+        is_carried_over = ends_epoch and self.dispatcher.has_unsynced_gradients
+        if not (self.dispatcher.has_stepped or is_carried_over or self.is_alone):
+            if self.ctx.node_role.is_elastic or not ends_epoch:
+                self._skip_batch()
         self._end_step()
+
+    def _skip_batch(self) -> None:
+        """Handle an iteration in which the loop has not stepped its optimizer."""
+        raise RunError(
+            "the loop asks for the data of the next step, but has not called optimizer.step() for this one.\n"
+            "  to accumulate gradients, give attach num_microbatches; to evaluate, use the unsharded loader;\n"
+            "  to skip a batch on a fixed cluster, whose other workers would wait, multiply its loss by 0",
+            step=self.step,
+        )
 
     def _end_step(self) -> None:
         self.dispatcher.end_iteration()
+        self._measure_step()
+        self._count_step()
+
+    def _measure_step(self) -> None:
         if self._follows_speed:
             self._meter.add(self._num_samples, self.dispatcher.compute_seconds)
+
+    def _count_step(self) -> None:
         self._share = None
         self.num_ended_steps += 1
         self.step = self._completed_steps + 1
@@ -322,17 +393,33 @@ class StepDriver:
         """Implement `AttachedJob.observe`."""
         self.dispatcher.step_hooks.observe(loss)
 
+    # --- schedules ---
+
     def enter_running_epoch(self) -> None:
         """Called before the loop runs its code for the start of an epoch of which some steps are already done."""
-        return
+        if self.has_live_schedules:  # they already have the effect of that code, such as `lr *= 0.1`
+            self.hold_schedules()
 
     def hold_schedules(self) -> None:
-        """Called when the loop leaves an epoch because the job is no longer in it. A fixed cluster never does."""
-        return
+        """Undo, at the next step, what the loop does to its schedules from now on."""
+        self._held_schedules = copy_schedules(self.schedulers, self.dispatcher.optimizers)
+
+    def _restore_schedules(self, *, keep_holding: bool = False) -> None:
+        if self._held_schedules is not None:
+            load_schedules(self.schedulers, self.dispatcher.optimizers, self._held_schedules)
+        if not keep_holding:
+            self._held_schedules = None
+
+    # --- the end ---
 
     def finish(self) -> None:
         """Run the strategy's last exchanges."""
         self.end_step_if_taken()
+        self._restore_schedules()
+        self.observer.finish(is_complete=self._length is not None and self.step >= self._length)
+        self._finish()
+
+    def _finish(self) -> None:
         self.dispatcher.finish()
         has_local_steps = self.dispatcher.has_changed_exchange or not self.dispatcher.step_hooks.sums_gradients
         if self.ctx.num_workers > 1 and self._replica_size == 1 and has_local_steps:
@@ -357,9 +444,13 @@ class StepDriver:
 
     def close(self) -> None:
         """Stop giving out steps. Called once, even after an error."""
+        if self._share is not None and self.dispatcher.has_stepped:
+            self._count_step()
         self.step = self.step
         self._share = None
         self.has_ended = True
+        _TRAINED_OPTIMIZERS.update(self.dispatcher.optimizers)
+        self.observer.close()
 
     # --- shares ---
 
@@ -389,7 +480,7 @@ class StepDriver:
     def _prepare_shares(self) -> None:
         if self.plan.local_samples is not None:
             self._divide_among_nodes(self.plan.local_samples)
-        elif any(self._all_gather(self.plan.max_share or 0)):
+        elif any(self.all_gather(self.plan.max_share or 0)):
             self._divide_among_workers()
 
     def _next_share(self) -> BatchShare | None:
@@ -399,8 +490,8 @@ class StepDriver:
 
     def _divide_among_workers(self) -> None:
         whole = self._whole_batch()
-        speeds = self._all_gather(self._meter.speed or 0)
-        limits = [int(limit) for limit in self._all_gather(self.plan.max_share or whole.batch)]
+        speeds = self.all_gather(self._meter.speed or 0)
+        limits = [int(limit) for limit in self.all_gather(self.plan.max_share or whole.batch)]
         if self._replica_size > 1:
             limits = [min(limits)] * len(limits)
         if sum(limits) < whole.batch:
@@ -419,7 +510,7 @@ class StepDriver:
 
     def _divide_among_nodes(self, local_samples: int) -> None:
         nodes = self.ctx.nodes[: self.ctx.num_workers]
-        sizes = [int(size) for size in self._all_gather(local_samples)]
+        sizes = [int(size) for size in self.all_gather(local_samples)]
         size_of_node = dict(zip(nodes, sizes, strict=True))
         if sizes != [size_of_node[node] for node in nodes]:
             raise StrategyError(
@@ -444,7 +535,8 @@ class StepDriver:
             self._group = self.ctx.group(range(self.ctx.num_workers))
         return self._group
 
-    def _all_gather(self, value: float) -> list[float]:
+    def all_gather(self, value: float) -> list[float]:
+        """Return the value of each worker of this launch."""
         if self.ctx.num_workers == 1:
             return [value]
         # As bytes, because some devices have no float64.
@@ -456,11 +548,11 @@ class StepDriver:
 
     def mean(self, value: float) -> float:
         """Implement `AttachedJob.mean`."""
-        return sum(self._all_gather(value)) / self.ctx.num_workers
+        return sum(self.all_gather(value)) / self.ctx.num_workers
 
     def check_same_data(self, checksum: int) -> None:
         """Raise `RunError` if the workers begin an epoch with different global batches."""
-        if self.position.index == 0 and len(set(self._all_gather(checksum))) > 1:
+        if self.position.index == 0 and len(set(self.all_gather(checksum))) > 1:
             raise RunError(
                 "the workers' loaders give different batches, so they cannot divide them.\n"
                 "  seed the dataset and its sampler equally on all; if each node has its own data, pass local=True",
@@ -497,6 +589,7 @@ class StepDriver:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
+        self._restore_schedules(keep_holding=True)
         return {**self.shared_state_dict(), "local_samples_read": self.position.local_samples_read}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -22,7 +22,8 @@ class WorkPlan:
         unit: Shares are multiples of this.
         max_share: The most samples that one worker can take in a step.
         local_samples: The size of this node's own dataset, if each node has one.
-        dataset: What must be equal on all nodes, if it is known.
+        dataset: The training data, if it is known. Unless it is local, it must be equal on all nodes.
+        prefetch_steps: How many steps the loader's processes load ahead.
         loss_reduction: How the loop's loss combines the samples of a batch. None assumes a mean, and checks that.
         coupled_loss: True if the workers take whole batches, and False if the user accepts any split. None checks
             that the loss does not compare the samples of a batch.
@@ -35,6 +36,7 @@ class WorkPlan:
     local_samples: int | None = None
     steps_per_epoch: int | None = None
     dataset: Any = None
+    prefetch_steps: int = 0
     loss_reduction: LossReduction | None = None
     coupled_loss: bool | None = None
 

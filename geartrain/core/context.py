@@ -25,8 +25,8 @@ from geartrain.core.clock import Clock
 from geartrain.core.control_plane import ControlPlane
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.elastic import ElasticNode
-from geartrain.core.node_role import NodeRole
 from geartrain.core.membership import AllWorkers, Members, Membership, MemberSource, SharedState
+from geartrain.core.node_role import NodeRole
 
 if TYPE_CHECKING:
     from geartrain.core.hooks import StepHooks, TrainingLoop

@@ -74,6 +74,7 @@ class TrainingLoopAdapter:
             num_microbatches=num_microbatches,
             skip_unused=self._skip_unused,
             last_backward=last_backward,
+            checkpoint_every=0,  # the library has its own
         )
         if isinstance(job.driver, ElasticStepDriver):
             job.register(schedulers=schedulers)

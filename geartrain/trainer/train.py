@@ -25,13 +25,12 @@ from geartrain.core.task.definition import Task, num_clients
 from geartrain.core.task.dry_run import check_has_metric, is_builtin, validate_task
 from geartrain.core.task.model_cache import cache_models
 from geartrain.core.trace.run_files import RUN_FILE
-from geartrain.elastic.invite import Invite
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.runtime.launch.module_settings import remember_module_settings
-from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.trainer.callbacks import EarlyStopping
 from geartrain.trainer.loop.rounds import free_download_warnings, short_round_warnings
+from geartrain.trainer.run import helper_node
 from geartrain.trainer.run.arguments import (
     StrategyLike,
     check_positive_number,
@@ -46,7 +45,7 @@ from geartrain.trainer.run.config import TrainConfig, takes_fields_of
 from geartrain.trainer.run.config_file import CONFIG_FILE, format_config, read_saved_config
 from geartrain.trainer.run.device import select_device
 from geartrain.trainer.run.epochs import steps_of_epochs
-from geartrain.trainer.run.execute import OUTPUT_NAMES, execute
+from geartrain.trainer.run.execute import LEFT_EARLY_WARNING, OUTPUT_NAMES, execute
 from geartrain.trainer.run.extensions import preflight_check
 from geartrain.trainer.run.initial_weights import with_weights_of_first_node
 from geartrain.trainer.run.node_disks import find_disks, share_best_checkpoint, share_newest_checkpoint
@@ -84,17 +83,41 @@ def train(config: TrainConfig) -> RunResult:
         config = replace(config, join=os.environ[JOIN_VARIABLE])
     if config.join is not None and config.main is None:
         config = replace(config, main=is_main_by_default())
+    if config.join is not None and not config.main and config.steps is None and config.epochs is None:
+        config = replace(config, steps=1)  # until the main node tells the length
     options = RunOptions.for_training(config)
     with join_launch(config.timeout, config.engine) as launch, ExitStack() as stack:
         if config.engine != "simulated" and not launch.is_launched:
             stack.enter_context(remember_module_settings())
         options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))
-        run, backend_type = _create_run(config)
-        with open_training(run, options, config) as (run, options, startup):
-            num_idle = launch.size - run.workers - len(run.strategy.roles(run.workers).services)
-            if num_idle > 0:
-                startup = startup.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")
-            return execute(run, options, startup, backend_type)
+        if options.node_role.owns_run:
+            return _train(launch, config, options)
+        return _help_main_node(launch, config, options)
+
+
+def _train(launch: LaunchedJob, config: TrainConfig, options: RunOptions) -> RunResult:
+    run, backend_type = _create_run(config)
+    with open_training(run, options, config) as (run, options, startup):
+        num_idle = launch.size - run.workers - len(run.strategy.roles(run.workers).services)
+        if num_idle > 0:
+            startup = startup.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")
+        return execute(run, options, startup, backend_type)
+
+
+def _help_main_node(launch: LaunchedJob, config: TrainConfig, options: RunOptions) -> RunResult:
+    """Train as a node that follows the main node of an elastic job."""
+    run, _ = _create_run(config)
+    options.check_join(run)  # before this node waits
+    launch.on_rank_zero(lambda: helper_node.check_can_save_model(options))
+    job = helper_node.wait_for_job(launch, options)
+    config = helper_node.config_for_job(config, run, job)
+    job_options = helper_node.options_for_job(options, config, job)
+    result = _train(launch, config, job_options)
+    folder = options.out
+    if folder is None or LEFT_EARLY_WARNING in result.warnings:
+        return result
+    note = launch.on_rank_zero(lambda: helper_node.save_final_model(result, run.training_task(), folder))
+    return result.replace(notes=(*result.notes, note))
 
 
 def _create_run(config: TrainConfig) -> tuple[BaseRun, type[Backend]]:
@@ -161,8 +184,6 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             startup = _resume_or_start(launch, disks, options)
         if startup.checkpoint and config.batch is None:
             run = replace(run, batch=startup.checkpoint.run.get("batch", run.batch))
-        elif options.join is not None and not options.main and config.batch is None:
-            run = replace(run, batch=_batch_of_job(launch, options) or run.batch)
         if startup.checkpoint and options.lr_scale is None:
             options = _with_saved_lr_scale(launch, disks, options)
             if options.lr_scale is not None:
@@ -204,14 +225,6 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             checked = launch.on_rank_zero(lambda: _with_preflight_findings(given_task, run, options, startup))
             startup = replace(checked, checkpoint=startup.checkpoint)  # each node has its own checkpoint
         yield run, options, replace(startup, disks=disks).with_notes(*strategy_notes)
-
-
-def _batch_of_job(launch: LaunchedJob, options: RunOptions) -> int | None:
-    """Return the global batch size of an elastic job, once its main node has started."""
-    from geartrain.elastic.lookup import look_up_job  # other runs need no NATS client
-
-    invite = Invite.load(str(options.join))
-    return launch.on_rank_zero(lambda: look_up_job(invite, parse_timeout(options.timeout))).batch
 
 
 def _batch_to_validate(run: BaseRun, options: RunOptions) -> int:
@@ -281,10 +294,7 @@ def _resume_or_start(launch: LaunchedJob, disks: Disks, options: RunOptions) -> 
     with launch.together():
         if disks.is_leader(launch.rank):
             _check_nothing_is_lost(folder, startup)
-    start = "starting at step 1"
-    if options.join is not None:
-        start = "starting where the other nodes are, or at step 1 if they have not begun"
-    return Startup(notes=(f"{str(folder)!r} has no checkpoint to resume; {start}",))
+    return Startup(notes=(f"{str(folder)!r} has no checkpoint to resume; starting at step 1",))
 
 
 def _check_nothing_is_lost(folder: Path, startup: Startup) -> None:

@@ -79,5 +79,3 @@ def check_can_join(strategy: Strategy, task: Task, num_workers: int) -> None:
             "  give all of them the whole stream, or declare Task(local_data=True)",
             join,
         )
-
-

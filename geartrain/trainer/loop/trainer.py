@@ -33,6 +33,7 @@ from geartrain.core.adaptation import StrategyChange
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.context import AdapterFactory, Context
 from geartrain.core.elastic import RepeatStep
+from geartrain.core.node_role import NodeRole
 from geartrain.core.optim.optimizer_step import OptimizerStep, collect_optimizers
 from geartrain.core.protocols import (
     PreparesData,
@@ -65,7 +66,6 @@ from geartrain.core.task.stream import check_shards_can_be_shared
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Service, StepResult, Worker
-from geartrain.core.node_role import NodeRole
 from geartrain.elastic.driver import describe_error
 from geartrain.elastic.join import join_job
 from geartrain.trainer.callbacks import Callback
@@ -73,8 +73,8 @@ from geartrain.trainer.loop.checkpointer import Checkpointer, TrainState
 from geartrain.trainer.loop.early_stopping import ReachedTarget, StoppingTargets
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.elastic_work import ElasticWorkSource
-from geartrain.trainer.loop.job_evaluation import JobEvaluator
 from geartrain.trainer.loop.evaluator import Evaluator, SnapshotEvaluator, can_evaluate_snapshots
+from geartrain.trainer.loop.job_evaluation import JobEvaluator
 from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.loss_history import LossHistory
 from geartrain.trainer.loop.moving_average import MovingAverage
@@ -117,7 +117,7 @@ class WorkerResult:
         preempted_step: Steps completed when all workers saved and exited because the job was pre-empted, or None.
         job_losses, job_events: In an elastic job, those of its `JobHistory`.
         job_steps: The steps of the whole job, including any that this worker has not seen.
-        has_final_model: False on a node that has stopped before the main node.
+        has_left_early: Whether this node has stopped before the main node, and so lacks the final model.
         changes: See `ExchangeAdapter`.
     """
 
@@ -142,7 +142,7 @@ class WorkerResult:
     job_losses: dict[int, float] = field(default_factory=dict)
     job_events: list[Event] = field(default_factory=list)
     job_steps: int = 0
-    has_final_model: bool = True
+    has_left_early: bool = False
     changes: list[StrategyChange] = field(default_factory=list)
 
     @property
@@ -516,7 +516,7 @@ class _WorkerLoop:
         self._history = LossHistory(ctx, trainer.strategy, worker, self._reporter, checkpoint_manager)
         self._work_source = self._budget or self._create_work_source(ctx, rounds)
         self._evaluator = self._create_evaluator(ctx, plateau)
-        self._has_final_model = False
+        self._has_left_early = False
         self._reporter.to_job_metrics = self._work_source.job_metrics
         state = TrainState(
             worker=worker,
@@ -702,7 +702,7 @@ class _WorkerLoop:
         steps = self._work_source.completed_steps
         self._run_model.forget_job_mean()
         self._evaluator.compare_final_replicas(steps)
-        self._has_final_model = self._work_source.finish(self._guard.finish_worker)
+        self._has_left_early = not self._work_source.finish(self._guard.finish_worker)
         end = 0.0
         if self._targets.can_stop_early:  # reading the clock waits for the GPU
             end = self._clock.now("finish")
@@ -738,7 +738,7 @@ class _WorkerLoop:
             job_losses={} if job_history is None else job_history.losses,
             job_events=[] if job_history is None else job_history.events,
             job_steps=self._work_source.job_steps,
-            has_final_model=self._has_final_model,
+            has_left_early=self._has_left_early,
             changes=[] if self._adapter is None else list(self._adapter.changes),
         )
 

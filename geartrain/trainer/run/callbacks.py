@@ -157,7 +157,8 @@ class RunCallbacks:
         if not callbacks:
             yield trainer
             return
-        self._guarded = _GuardedCallbacks(callbacks, can_save=options.out is not None)
+        can_save = options.out is not None or not options.node_role.owns_run  # the main node's callback gets its wish
+        self._guarded = _GuardedCallbacks(callbacks, can_save=can_save)
         connection: AbstractContextManager[Callback]
         if launch.is_launched or self._run.engine == "simulated":  # see `relay_from_first_worker`
             connection = nullcontext(self._guarded)

@@ -34,12 +34,10 @@ from geartrain.checkpoint.final_model import (
 )
 from geartrain.checkpoint.frozen import omitted_checksums
 from geartrain.checkpoint.serialization import report_invalid_state
-from geartrain.common.errors import ConfigurationError, NodeRefusedError, RunError
-from geartrain.common.options import Option
+from geartrain.common.errors import RunError
 from geartrain.common.output_files import remove_outputs, write_files_atomically
-from geartrain.common.storage import exists, write_file
+from geartrain.common.storage import exists
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.common.written_files import RECORD_FILE, written_files
 from geartrain.core.recipe.description import describe_for_workers
 from geartrain.core.results.run_result import RunResult, RunSetup
 from geartrain.core.task.deferred_init import DeferredInitModel, find_shared_memory
@@ -86,7 +84,7 @@ from geartrain.trainer.run.node_disks import collect_weights, copy_to_standby_di
 from geartrain.trainer.run.options import RunOptions
 from geartrain.trainer.run.preparation import PreparedRun, describe_run, prepare_training
 from geartrain.trainer.run.rank_agreement import check_same
-from geartrain.trainer.run.resume import CHECKPOINT_DIR, HISTORY_FILE, describe_interruption, recover_history
+from geartrain.trainer.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.trainer.run.run import BaseRun
 from geartrain.trainer.run.startup import Startup
 from geartrain.trainer.run.trained_model import ModelOnFirstNode, SavedModel
@@ -101,6 +99,8 @@ _HISTORY_NAMES = (CHECKPOINT_DIR, BEST_MODEL_DIR, BEST_WEIGHTS_DIR, RUN_FILE, ST
 
 OUTPUT_NAMES = (*_HISTORY_NAMES, MODEL_DIR, WEIGHTS_DIR)
 """What a run without a target writes into its folder."""
+
+LEFT_EARLY_WARNING = "this node has stopped before the main node, so its model is not the job's final one"
 
 _UNEVEN_SHARES = 1.5  # the ratio of two workers' batches from which a run reports them; chosen
 
@@ -120,9 +120,6 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         folder = options.out
         if folder is None and options.keep_model:
             folder = _temporary_folder(launch, startup.disks, stack)
-        if options.join is not None and options.out is not None and startup.disks.is_leader(launch.rank):
-            _check_nothing_is_overwritten(options.out, options)
-            stack.enter_context(_restoring_files_if_refused(options.out))
         setup = describe_run(run, options, backend, "train")
         callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
         with launch.together(), report_user_errors():
@@ -131,34 +128,6 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         saved = launch.on_rank_zero(lambda: callbacks.finish(save_result(result, options, logs)))
         with launch.together():  # all must have read a temporary folder before it is deleted
             return with_models(saved, run.training_task(), options, folder)
-
-
-def _check_nothing_is_overwritten(folder: Path, options: RunOptions) -> None:
-    if options.overwrite and any(written_files(folder, name) for name in _HISTORY_NAMES):
-        raise ConfigurationError(
-            "{} would delete the results in {!r} before the job has accepted this node, and the job may need them\n"
-            "  give {} to continue from them, or another folder",
-            Option("overwrite", True),
-            str(folder),
-            Option("resume", True),
-        )
-
-
-@contextmanager
-def _restoring_files_if_refused(folder: Path) -> Iterator[None]:
-    """Undo what a run writes at its start, since an elastic job can refuse a node only once its workers are running."""
-    checkpoints = folder / CHECKPOINT_DIR
-    paths = [folder / CONFIG_FILE, checkpoints / HISTORY_FILE, checkpoints / RECORD_FILE, folder / RECORD_FILE]
-    contents = {path: path.read_bytes() for path in paths if exists(path)}
-    try:
-        yield
-    except NodeRefusedError:
-        for path in paths:
-            if path in contents:
-                write_file(path, contents[path])
-            elif exists(path):
-                path.unlink()
-        raise
 
 
 def _temporary_folder(launch: LaunchedJob, disks: Disks, stack: ExitStack) -> Path:
@@ -213,6 +182,8 @@ def _train(
         try:
             record = run_ranks(run, trainer, backend, options, folder if options.keep_model else None)
         except RunError as error:
+            if is_interruption(error) and not options.node_role.owns_run:
+                raise KeyboardInterrupt("Interrupted. This node has left the job.") from None
             if is_interruption(error):
                 raise KeyboardInterrupt(describe_interruption(options.out)) from None
             raise
@@ -233,7 +204,7 @@ def _train(
     ]
     result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
     result = result.replace(notes=(*result.notes, *hint_notes(run, options, result)))
-    if options.keep_model and folder is not None and not result.error:
+    if options.keep_model and folder is not None and not result.error and options.node_role.owns_run:
         result = keep_model(result, trainer, options, folder)
     return result, logs
 
@@ -358,7 +329,7 @@ def initial_result(
     ):
         return result
     history, history_notes = recover_history(options.out, startup.checkpoint)
-    if options.join is not None:  # a node's own logs have gaps, and the job's losses are in its checkpoint
+    if options.node_role.is_elastic:  # the logs have this node's losses, and the job's are in the checkpoint
         history_notes = []
     result = result.replace(
         steps=startup.checkpoint.step, resumed_from=startup.checkpoint.step, notes=(*result.notes, *history_notes)
@@ -416,7 +387,7 @@ def _run_to_end(launch: LaunchedJob, trainer: Trainer, backend: Backend) -> RunR
         record = backend.run_ranks(replace(connected, disks=trainer.disks.select(trainer.active_ranks)))
     with launch.together():
         if launch.rank == 0 or record.interrupted:
-            check_finished(record)
+            check_finished(record, trainer.node_role)
     return record
 
 
@@ -493,9 +464,11 @@ def with_worker_result(result: RunResult, worker: WorkerResult) -> RunResult:
         first = min(worker.job_losses)  # the job may continue a run that was not elastic
         earlier = {step: loss for step, loss in result.quality.losses.items() if step < first}
         result = result.with_quality(losses=earlier | worker.job_losses)
+    if worker.job_events:
         events = [{"step": event.step, "kind": event.kind, "name": event.name} for event in worker.job_events]
-        result = result.with_nodes(job_events=events)
-        result = result.replace(steps=max(result.steps, *worker.job_losses))
+        result = result.with_nodes(job_events=events).replace(steps=worker.job_steps)
+    if worker.has_left_early:
+        result = result.with_warnings([LEFT_EARLY_WARNING])
     reached = worker.reached
     if reached is None:
         return result
@@ -587,9 +560,6 @@ def _keep_best_model(result: RunResult, trainer: Trainer, options: RunOptions, f
     if config is None or options.keep_best is None:
         return result
     best = config.retention.find_best(config.folder)
-    if best is None and trainer.elastic is not None:
-        note = f"this node took part in no evaluation with a finite {options.keep_best}, so it has no best model"
-        return result.replace(notes=(*result.notes, note))
     if best is None:
         return result.replace(
             notes=(*result.notes, f"no evaluation gave a finite {options.keep_best}, so none is best")

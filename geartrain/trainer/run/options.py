@@ -12,6 +12,7 @@ from geartrain.common.options import Option, Placeholder
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.storage import is_in_memory, is_remote, parse_location, reject_url
 from geartrain.common.units import parse_time
+from geartrain.core.node_role import NodeRole
 from geartrain.elastic.invite import Invite
 from geartrain.trainer.callbacks import Callback, CallbackLike, StepMetrics
 from geartrain.trainer.loop.early_stopping import StoppingTargets
@@ -201,7 +202,15 @@ class RunOptions(TrainingOptions):
                 Option("engine", "real"),
             )
 
-    def _check_join(self, run: BaseRun) -> None:
+    @property
+    def node_role(self) -> NodeRole:
+        """What this launch is in its job."""
+        if self.join is None:
+            return NodeRole.FIXED
+        return NodeRole.MAIN if self.main else NodeRole.HELPER
+
+    def check_join(self, run: BaseRun) -> None:
+        """Raise `ConfigurationError` if `run` cannot be a node of an elastic job."""
         if not isinstance(self.join, str | Path):
             raise argument_type_error("join", self.join, "an invite or its path")
         if self.main is not None and not isinstance(self.main, bool):
@@ -238,7 +247,7 @@ class RunOptions(TrainingOptions):
         if run.engine != "real":
             self.check_checkpoints_by_steps()
         if self.join is not None:
-            self._check_join(run)
+            self.check_join(run)
         elif self.main:
             raise ConfigurationError("{} applies only to {}", Option("main", True), Option("join"))
         elif self.micro_batch is not None:

@@ -89,9 +89,11 @@ def prepare(
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    if options.join is not None and not run.strategy.splits_model and run.strategy.name != "auto":  # it checks itself
+    if (
+        options.node_role.is_elastic and not run.strategy.splits_model and run.strategy.name != "auto"
+    ):  # it checks itself
         _check_replica_fits(task, select_device(options.device, run.workers))
-    elastic = _elastic_config(task, options)
+    elastic = _elastic_config(run.training_task(), options)  # without `lr_scale`, which nodes get with the state
     resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
     strategy = resolution.strategy
     if checkpoints is not None:
@@ -147,7 +149,7 @@ def prepare(
         trainer = replace(trainer, checkpoints=replace(trainer.checkpoints, rebuilt=rebuilt))
 
     notes = list(task.notes)
-    if options.join is not None:
+    if options.node_role.is_elastic:
         notes.append("workers, waiting time and traffic cover this node only")
     notes += resolution.notes
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
