@@ -61,7 +61,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         max_grad_norm: The loop's clipping, if a library knows it. Nodes must agree on it.
         settings: A library's options for the other nodes; see `JobSpec`. Set them before the first step.
         save_after_leaving: If a library sets it, the main node calls it when `finish` is about to raise.
-        on_sums: Called at each commit with the job's totals of `add_sums`.
+        before_final_model: If a library sets it, the main node calls it to load the model that all nodes end with.
         job_losses: The mean loss over all nodes, for each round of this node that had a finite one.
         learning_rates: Those of the open round. The nodes compare them.
     """
@@ -75,7 +75,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self.max_grad_norm: float | None = None
         self.settings: dict[str, Any] = {}
         self.save_after_leaving: Callable[[], None] | None = None
-        self.on_sums: Callable[[dict[str, float]], None] = lambda sums: None
+        self.before_final_model: Callable[[], None] | None = None
+        self._job_sums = Counter[str]()
         self.job_losses: list[float] = []
         self.learning_rates = LearningRateLog()
         self._rate_before_update: float | None = None
@@ -278,9 +279,15 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if self._job is not None:
             self._job.add_loss(weight * loss.detach().float(), weight)
 
-    def add_sums(self, values: Mapping[str, float]) -> None:
-        """Count values of this worker, which the next commit adds up over all workers for `on_sums`."""
-        self._driver.sums.update(values)
+    def add_sums(self, values: Mapping[str, Tensor | float]) -> None:
+        """Count values of this worker, which the next commit adds up over all workers."""
+        self._driver.add_sums(values)
+
+    def take_job_sums(self) -> dict[str, float]:
+        """Return the totals of `add_sums` over all workers, as far as they were committed since the last call."""
+        sums = dict(self._job_sums)
+        self._job_sums.clear()
+        return sums
 
     def job_metrics(self) -> dict[str, float]:
         """Return the job's latest `loss`, `samples_per_second` and `num_nodes`, as far as they are known."""
@@ -377,10 +384,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         has_new_loss = any(report.loss_denominator > 0 for report in record.reports.values())
         if has_new_loss and record.loss is not None and math.isfinite(record.loss):
             self.job_losses.append(record.loss)
-        sums = Counter[str]()
         for report in record.reports.values():
-            sums.update(report.sums)
-        self.on_sums(dict(sums))
+            self._job_sums.update(report.sums)
         self._report_other_learning_rates(record)
         self._follow_main_node(main_report(record))
 
@@ -452,7 +457,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if self._job is None:
             self._job = self._begin()
         self._share = None
-        has_final_model = self._job.finish(self.dispatcher.finish)
+        has_final_model = self._job.finish(self._finish_strategy)
         self.step = self._job.step
         if has_final_model:
             return
@@ -464,6 +469,12 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             logger.warning("This node has left the job after step %d, because it received SIGTERM", self.step)
             raise SystemExit(_EXIT_AFTER_SIGTERM)
         logger.warning("This node has left the job after step %d, so its model is not the final one", self.step)
+
+    def _finish_strategy(self) -> None:
+        self.dispatcher.finish()
+        if self.node.is_main and self.before_final_model is not None:
+            self.before_final_model()
+            self._driver.has_final_model = True
 
     def close(self) -> None:
         error = sys.exception() or getattr(sys, "last_value", None)

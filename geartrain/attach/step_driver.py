@@ -358,9 +358,9 @@ class StepDriver:
             return
         # An epoch may end in the middle of an accumulation, whose gradients all workers then carry over.
         is_carried_over = ends_epoch and self.dispatcher.has_unsynced_gradients
-        if not (self.dispatcher.has_stepped or is_carried_over or self.is_alone):
-            if self.ctx.node_role.is_elastic or not ends_epoch:
-                self._skip_batch()
+        has_waiting_peers = self.ctx.node_role.is_elastic or not (ends_epoch or self.is_alone)
+        if has_waiting_peers and not self.dispatcher.has_stepped and not is_carried_over:
+            self._skip_batch()
         self._end_step()
 
     def _skip_batch(self) -> None:

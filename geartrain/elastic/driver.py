@@ -16,7 +16,6 @@ import math
 import socket
 import zlib
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -120,7 +119,6 @@ class ElasticDriver(ElasticLoop):
     Attributes:
         step_weight: Corrects this node's weight in the current step, if its share does not give it exactly.
         has_skipped: Set this if the loop has left out the current step's batch.
-        sums: Values of the loop that the next commit adds up over all workers; see `Report`.
         local_position: How many samples this node has read of its own data, if it has any.
         error: The exception that has stopped this worker; see `fail`.
         has_stood_by: Whether this node has waited outside the job.
@@ -191,6 +189,11 @@ class ElasticDriver(ElasticLoop):
         if denominator > 0:  # the loss of a batch without tokens may be NaN
             self._losses.append(_StepLoss(self.step + 1, total, denominator))
 
+    def add_sums(self, values: Mapping[str, Tensor | float]) -> None:
+        """Count further values, which the commit adds up over all workers; see `Report`."""
+        for name, value in values.items():
+            self._sums[name] = self._sums.get(name, 0.0) + value
+
     def add_time(self, node_samples: int, seconds: float) -> None:
         """Measure the node's speed, from the time in which it has computed its share, which may be 0."""
         self._meter.add(node_samples, seconds)
@@ -208,7 +211,7 @@ class ElasticDriver(ElasticLoop):
         self._job_samples = 0
         self._compute_seconds = 0.0
         self._losses: list[_StepLoss] = []
-        self.sums = Counter[str]()
+        self._sums: dict[str, Tensor | float] = {}
         self.has_skipped = False
 
     def fail(self, error: Exception) -> None:
@@ -252,7 +255,7 @@ class ElasticDriver(ElasticLoop):
             loss_sum=loss_sum,
             loss_denominator=loss_denominator,
             losses=tuple(losses),
-            sums=dict(self.sums),
+            sums={name: float(total) for name, total in self._sums.items()},
             has_skipped=self.has_skipped,
             local_position=self.local_position,
         )
