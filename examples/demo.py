@@ -112,16 +112,15 @@ class SecondNode(gt.Callback):
         if metrics.num_nodes != 2:
             return
         if self.kill_step is None:
-            print("It has downloaded the model from the first node, and shares each batch.", flush=True)
+            print("It has downloaded the model from the main node, and shares each batch.", flush=True)
             self.kill_step = metrics.step + STEPS_WITH_TWO_NODES
         elif metrics.step >= self.kill_step and self.process.poll() is None:
-            print("Killing it. The first node continues after five seconds of silence.", flush=True)
+            print("Killing it. The main node continues after five seconds of silence.", flush=True)
             self.close()
 
     def start(self) -> None:
         command = [sys.executable, "-m", "geartrain", "train", "--task", "digits", "--device", "cpu"]
-        command += ["--steps", str(STEPS), "--evaluate-every", "100"]
-        command += ["--join", str(self.invite), "--out", str(self.invite.parent / "second-node")]
+        command += ["--join", str(self.invite)]
         with self.log_path.open("w") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, "OMP_NUM_THREADS": "1"})
 
@@ -149,6 +148,7 @@ def train_with_node_failure(server_folder: str) -> gt.RunResult | None:
             "digits",
             strategy="ddp",
             join=server.invite_path,
+            main=True,
             device="cpu",
             batch=BATCH,
             steps=STEPS,
@@ -166,6 +166,7 @@ def print_heading(heading: str) -> None:
 
 def main() -> None:
     os.environ.pop("GEARTRAIN_JOIN", None)  # never join a job of the user's
+    os.environ.pop("GEARTRAIN_MAIN", None)
 
     print_heading(f"1. {TRAIN}")
     training = train_model()

@@ -10,7 +10,6 @@ import json
 import logging
 import multiprocessing
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -26,18 +25,18 @@ import torch
 from safetensors.torch import load_file
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks.common.nats_cluster import NatsCluster
 from benchmarks.common.results import ROOT
 from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
 from benchmarks.faults.chaos import find_unshare_command
 from benchmarks.faults.elastic_node import NodeTracer, train
 from benchmarks.faults.elastic_reference import Method, TraceEntry, build_model, compare_with_reference
-from benchmarks.faults.nodes import append_output_to, preload_modules, send_signal
+from benchmarks.faults.nodes import Disk, append_output_to, preload_modules, send_signal
 from geartrain.cli.errors import report_error
 from geartrain.common.errors import GeartrainError
+from geartrain.elastic import rules, standby
 from geartrain.runtime.launch.module_settings import remember_module_settings
 
-CLUSTER_SIZE = 3
+MAIN = "a"
 FORK = multiprocessing.get_context("fork")
 
 _POLL_SECONDS = 0.1
@@ -72,16 +71,17 @@ def preload() -> None:
 class ElasticJob:
     """A context manager that starts the server, and kills it and all nodes at the end.
 
-    A node's name is one letter, so a string stands for several nodes.
+    A node's name is one letter, so a string stands for several nodes. `MAIN` is the main node.
 
     Args:
         folder: A new folder for the trace, and for the output and the files of the server and of each node.
-        is_clustered: Whether to use a NATS cluster instead of `geartrain serve`.
+        deadline: If given, these seconds replace a round's shortest deadline, and the backoff of a late node.
         link: Arguments of `Wan.add` for all nodes.
         options: Arguments of `start` for all nodes.
 
     Attributes:
         trace: What the nodes had done at the last poll, in order.
+        disk: That of the main node.
         workers: The processes of each node's latest launch.
     """
 
@@ -91,17 +91,16 @@ class ElasticJob:
         strategy: Method | str,
         *,
         min_nodes: int = 1,
-        is_clustered: bool = False,
+        deadline: float | None = None,
         link: dict[str, float] | None = None,
         **options: Any,
     ) -> None:
         self.folder = folder
         self.trace: list[TraceEntry] = []
         self.workers: dict[str, list[BaseProcess]] = {}
-        self.cluster: NatsCluster | None = None
         self._strategy = strategy
         self._min_nodes = min_nodes
-        self._is_clustered = is_clustered
+        self._deadline = deadline
         self._link = link or {}
         self._options = options
         if isinstance(strategy, Method):
@@ -114,14 +113,10 @@ class ElasticJob:
     def __enter__(self) -> ElasticJob:
         self._server_folder.mkdir(parents=True)
         (self.folder / "trace").touch()
+        self.disk = Disk(self.folder / MAIN)
         with ExitStack() as stack:
             self.wan = stack.enter_context(Wan())
-            if self._is_clustered:
-                cluster = NatsCluster(self._server_folder, CLUSTER_SIZE, ROUTER_ADDRESS, self.wan.prefix(ROUTER))
-                self.cluster = stack.enter_context(cluster)
-                cluster.invite.write(self._invite)
-            else:
-                self.start_server()
+            self.start_server()
             stack.callback(self.kill, self.workers)
             self._cleanup = stack.pop_all()
         return self
@@ -132,30 +127,16 @@ class ElasticJob:
     # --- the server ---
 
     def start_server(self) -> None:
-        if self.cluster is not None:
-            for index in range(CLUSTER_SIZE):
-                self.cluster.start(index)
-            return
         command = [sys.executable, "-m", "geartrain", "serve", "--address", f"{ROUTER_ADDRESS}:4222"]
         command += ["--out", self._server_folder, "--min-nodes", self._min_nodes]
         with open(self.folder / "server.log", "a") as log:
             self._server = self.wan.popen(ROUTER, command, stdout=log, stderr=log)
         self.wait_until(self._invite.exists, "the server is ready")
 
-    def kill_server(self, *, erase_store: bool = False) -> None:
-        """Kill the server, or all servers of the cluster."""
-        if self.cluster is not None:
-            stores = [self.cluster.store(index) for index in range(CLUSTER_SIZE)]
-            for index in range(CLUSTER_SIZE):
-                self.cluster.kill(index)
-        else:
-            stores = [self._server_folder / "nats" / "store"]
-            os.killpg(self._server.pid, signal.SIGKILL)
-            self._server.wait()
-            self.wait_until(lambda: not self.wan.run(ROUTER, "ss -Hltn"), "the server's port is closed")
-        if erase_store:
-            for store in stores:
-                shutil.rmtree(store)
+    def kill_server(self) -> None:
+        os.killpg(self._server.pid, signal.SIGKILL)
+        self._server.wait()
+        self.wait_until(lambda: not self.wan.run(ROUTER, "ss -Hltn"), "the server's port is closed")
 
     # --- the nodes ---
 
@@ -181,7 +162,12 @@ class ElasticJob:
         append_output_to(self.folder / f"{name}.log")
         logging.basicConfig(format="%(asctime)s %(message)s", force=True)
         logging.getLogger("geartrain.elastic").setLevel(logging.INFO)
-        os.environ.update(GEARTRAIN_JOIN=str(self._invite), GLOO_SOCKET_IFNAME="lo")
+        os.environ.update(GEARTRAIN_JOIN=str(self._invite), GEARTRAIN_MAIN=str(int(name == MAIN)))
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        os.chdir(self.folder)
+        if self._deadline is not None:
+            rules.MIN_DEADLINE_SECONDS = self._deadline
+            standby.FIRST_BACKOFF_SECONDS = self._deadline
         os.environ["RES_OPTIONS"] = "attempts:0"  # PyTorch looks up names, and this network has no name server
         if num_workers > 1:
             os.environ.update(RANK=str(rank), WORLD_SIZE=str(num_workers))
@@ -201,11 +187,32 @@ class ElasticJob:
         self.wait_for_exit(names)
 
     def check_preempted(self, names: str) -> None:
-        """Check that nodes which got SIGTERM save their last steps, and exit with 75."""
+        """Check that nodes which got SIGTERM exit with 75, and that the main node saves its last step."""
+        self._check_stopped(names, 75)
+
+    def raise_error(self, name: str) -> None:
+        """Make the node's next forward pass raise, and check that it exits. The main node must save its last step."""
+        request = self.folder / f"error-{name}"
+        request.touch()
+        self._check_stopped(name, 1)
+        request.unlink()
+
+    def _check_stopped(self, names: str, code: int) -> None:
         codes = self.wait_for_exit(names)
-        assert codes == {75}, f"after SIGTERM, {names} exited with {codes}"
+        assert codes == {code}, f"{names} exited with {codes} instead of {code}"
         for name in names:
-            assert self.saved_step(name) == self.last_step(name), f"{name} has not saved its last step"
+            expected = self.last_step(name) if name == MAIN else 0
+            assert self.saved_step(name) == expected, f"{name} has saved step {self.saved_step(name)}, not {expected}"
+
+    def fill_disk(self) -> None:
+        """Fill the main node's disk until a checkpoint has failed, and wait for the next one to succeed."""
+        warning = "No checkpoint was saved"
+        num_warnings = self.output(MAIN).count(warning)
+        self.disk.fill()
+        self.wait_until(lambda: self.output(MAIN).count(warning) > num_warnings, "a checkpoint has failed")
+        self.disk.free()
+        step = self.last_step(MAIN)
+        self.wait_until(lambda: self.saved_step(MAIN) >= step, "a checkpoint is saved again")
 
     @contextmanager
     def hold(self, names: str, point: str, trigger: Callable[[], None] = lambda: None) -> Iterator[str]:
@@ -213,7 +220,7 @@ class ElasticJob:
 
         Args:
             point: "step"; "exchange", which is about to begin; "acknowledgement", when the exchange is complete but
-                not committed; "upload" of the state to another node; or the end of its own "download".
+                not committed; "upload" of the state, by the main node; or the end of its own "download".
         """
         begin = time.monotonic()
         requests = [self.folder / f"hold-{name}-{point}" for name in names]
@@ -232,6 +239,11 @@ class ElasticJob:
 
     def last_step(self, name: str) -> int:
         return next(entry.step for entry in reversed(self.trace) if entry.node == name)
+
+    def last_share(self, name: str) -> int:
+        """Return the number of samples in the node's latest step."""
+        start, stop = self.entries("work", name)[-1].share
+        return stop - start
 
     def saved_step(self, name: str) -> int:
         """Return the step of the node's latest complete checkpoint, or 0."""
@@ -288,7 +300,7 @@ class ElasticJob:
             method: The reference, if the job's strategy is not a `Method` itself.
         """
         request = self.folder / "stop.new"
-        request.write_text(str(max(map(self.last_step, names)) + 4))
+        request.write_text(str(self.last_step(MAIN) + 2))
         request.rename(self.folder / "stop")
         codes = self.wait_for_exit(names)
         assert codes == {0}, f"{names} have exited with {codes}"

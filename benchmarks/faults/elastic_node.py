@@ -16,10 +16,10 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.faults import elastic_reference as reference
 from geartrain.common.job_record import JobRecord
-from geartrain.core.elastic import ElasticLoop
 from geartrain.core.model.local_shards import local_tensor
+from geartrain.elastic.driver import ElasticDriver
+from geartrain.elastic.join import is_main_by_default
 from geartrain.elastic.node import JobNode
-from geartrain.trainer.loop.elastic_config import ElasticTaskLoop
 from geartrain.trainer.loop.elastic_work import ElasticWorkSource
 
 
@@ -30,36 +30,43 @@ class NodeTracer:
 
     Attributes:
         share: This node's fraction of the global batch.
+        must_fail: Whether `ElasticJob.raise_error` has asked for an exception in the current step.
     """
 
     def __init__(self, folder: Path, name: str) -> None:
         self.folder = folder
         self.share = 0.0
+        self.must_fail = False
         self._name = name
         self._node: JobNode | None = None
         _observe(JobNode, "begin", after=self._on_begin)
         _observe(JobNode, "start_round", after=lambda *_: self._wait_if_held("exchange"))
         _observe(JobNode, "finish_round", before=lambda *_: self._wait_if_held("acknowledgement"))
         _observe(JobNode, "end_step", after=lambda _: self._write("step"))
-        _observe(ElasticWorkSource, "get_work", after=self._on_work)
+        _observe(ElasticDriver, "begin_step", after=self._on_work)
         _observe(ElasticWorkSource, "state_dict", after=lambda _: self._write("save"))
-        _observe(ElasticTaskLoop, "state_dict", after=lambda _: self._wait_if_held("upload"))
-        _observe(ElasticTaskLoop, "load_state_dict", after=self._on_load)
+        _observe(ElasticDriver, "state_dict", after=lambda _: self._wait_if_held("upload"))
+        _observe(ElasticDriver, "load_state_dict", after=self._on_load)
 
-    def _on_begin(self, node: JobNode, loop: ElasticLoop) -> None:
+    def _on_begin(self, node: JobNode, loop: ElasticDriver) -> None:
         self._node = node
         self._loop = loop
         _observe(loop, "on_commit", after=self._on_commit)
         self._write("start")
 
-    def _on_work(self, _: ElasticWorkSource) -> None:
-        assignment = self._node.begin_step()  # within a step, this only returns the assignment again
+    def _on_work(self, _: ElasticDriver) -> None:
+        assignment = self._node._assignment
+        if not self._node._is_in_step:
+            return
         self.share = assignment.fraction
+        self.must_fail = self.share > 0 and (self.folder / f"error-{self._name}").exists()
+        if self.must_fail:
+            return
         self._write("work", share=(assignment.start, assignment.stop))
         self._wait_if_held("step")
 
     def _on_commit(self, record: JobRecord) -> None:
-        self._write("commit", round_id=record.state.id, members=list(record.reports))
+        self._write("commit", round_id=record.state_id, members=list(record.reports))
 
     def _on_load(self, *_: object) -> None:
         self._write("load")
@@ -115,13 +122,15 @@ def train(
     """
 
     def loss(model: nn.Module, batch: Sequence[Tensor]) -> Tensor:
+        if tracer.must_fail and os.environ.get("RANK", "0") == "0":
+            raise OSError("the sample cannot be read")
         if model.training:
             time.sleep(batch_seconds * tracer.share)
         return reference.loss(model, batch)
 
     def stop_on_request(metrics: gt.StepMetrics) -> gt.Action | None:
         request = tracer.folder / "stop"
-        if request.exists() and metrics.step >= int(request.read_text()):
+        if is_main_by_default() and request.exists() and metrics.step >= int(request.read_text()):
             return gt.Action.STOP
         return None
 

@@ -25,7 +25,7 @@ OUTER_MOMENTUM = 0.9
 TOLERANCE = 1e-9
 WIDTH = 64
 LARGE_WIDTH = 256
-"""`diloco`'s state then exceeds `MIN_REPLAY_BYTES` once it has momentum: resumed nodes replay, blank ones do not."""
+"""`diloco`'s state then exceeds `MIN_REPLAY_BYTES` once it has momentum, so nodes that return replay it."""
 
 _FEATURES = 32
 _generator = torch.Generator().manual_seed(0)
@@ -195,7 +195,7 @@ class Replay:
         self._replicas: dict[str, _Replica] = {}
         self._checkpoints: dict[tuple[str, int], _Replica] = {}
         self._results: dict[str, tuple[_SharedModel, dict[str, Tensor]]] = {}
-        # A step has several shared models if the job was rolled back, or a node has finished a round alone.
+        # A step has several shared models if the job was resumed, or a node has finished a round alone.
         self._shared_models: dict[int, list[_SharedModel]] = defaultdict(list, {0: [self._initial]})
 
     def run(self, trace: Sequence[TraceEntry]) -> Tensor:

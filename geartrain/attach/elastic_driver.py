@@ -198,6 +198,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         recipe["local data"] = str(plan.local_samples is not None)
         if plan.loss_reduction == "sum":
             recipe["loss_reduction"] = "sum"
+        has_even_batches = not plan.coupled_loss and (plan.batch or 0) % (2 * plan.unit) == 0
         return JobSpec(
             name=type(self._model).__name__,
             strategy=str(strategy),
@@ -207,7 +208,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             batch=plan.batch,
             steps=self._length,
             steps_per_epoch=plan.steps_per_epoch,
-            microbatch=plan.unit if plan.unit > 1 else None,
+            microbatch=plan.unit if plan.unit > 1 and not has_even_batches else None,
+            share_unit=2 * plan.unit,
             loader_batch=plan.loader_batch,
         )
 
@@ -235,7 +237,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         members = self._job.record.members
         self.total_local_samples = sum(member.local_samples or 0 for member in members)
         self._report_shortfall(members, self.plan.batch)
-        return replace(self._whole_batch(), start=assignment.start, stop=assignment.stop)
+        keeps_pairs = all(member.stop % (2 * self.plan.unit) == 0 for member in members)
+        return replace(self._whole_batch(), start=assignment.start, stop=assignment.stop, keeps_pairs=keeps_pairs)
 
     def planned_share(self, steps_ahead: int) -> BatchShare:
         share = super().planned_share(steps_ahead)

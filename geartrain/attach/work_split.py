@@ -64,6 +64,7 @@ class BatchShare:
         worker: This worker's index among them.
         min_samples: A smaller micro-batch is repeated, which leaves its mean loss unchanged.
         needs_equal_parts: FSDP gives its ranks equal weights, so samples are repeated until all have as many.
+        keeps_pairs: Whether all nodes have even shares. Workers then get even parts of any even batch.
         total_local_samples: The sum of the sizes of the nodes' own datasets.
     """
 
@@ -74,15 +75,26 @@ class BatchShare:
     num_workers: int = 1
     min_samples: int = 1
     needs_equal_parts: bool = False
+    keeps_pairs: bool = False
     total_local_samples: int = 0
 
     def scaled_to(self, size: int) -> range:
         """Return the same fraction of `range(size)`. The results of adjacent shares are adjacent."""
         return range(self.start * size // self.batch, self.stop * size // self.batch)
 
+    def rows_of(self, size: int) -> range:
+        """Return this share of a batch of `size` samples, such as the smaller one that ends an epoch."""
+        if not self.keeps_pairs or size % 2:
+            return self.scaled_to(size)
+        pairs = self.scaled_to(size // 2)
+        return range(2 * pairs.start, 2 * pairs.stop)
+
     def own_part(self, samples: Sequence[Any], sample_weight: float, filler: Any) -> Microbatch:
         """Return this worker's part of `samples`, or `filler` if that is empty."""
         indices = shard_range(len(samples), self.num_workers, self.worker)
+        if self.keeps_pairs and len(samples) % 2 == 0 and len(samples) >= 2 * self.num_workers:
+            pairs = shard_range(len(samples) // 2, self.num_workers, self.worker)
+            indices = range(2 * pairs.start, 2 * pairs.stop)
         if self.needs_equal_parts and samples:
             size = math.ceil(len(samples) / self.num_workers)
             own = [samples[(self.worker * size + offset) % len(samples)] for offset in range(size)]
@@ -91,7 +103,7 @@ class BatchShare:
             own = [samples[index] for index in indices]
             weight = sample_weight * len(own)
         if not own:
-            own = [filler]
+            own = [filler] * (2 if self.keeps_pairs else 1)
         repeats = math.ceil(self.min_samples / len(own))
         return Microbatch(samples=own * repeats, weight=weight, num_counted=len(indices))
 
@@ -105,7 +117,7 @@ def split_each_batch(batches: Sequence[Sequence[Any]], share: BatchShare) -> lis
     """
     microbatches = []
     for batch in batches:
-        rows = share.scaled_to(len(batch))
+        rows = share.rows_of(len(batch))
         sample_weight = 1 / (len(batch) * len(batches))
         microbatches.append(share.own_part(batch[rows.start : rows.stop], sample_weight, batch[0]))
     return microbatches

@@ -305,7 +305,7 @@ class ElasticDriver(ElasticLoop):
 
 def main_report(record: JobRecord) -> Report:
     """Return what the main node has reported in the last commit of `record`."""
-    return record.reports[record.members[0].id]
+    return record.reports[record.main_id]
 
 
 def describe_error(error: BaseException) -> str:

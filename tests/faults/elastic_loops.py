@@ -1,6 +1,5 @@
 """The nodes of `elastic_scenarios.py` that have their own training loops."""
 
-import os
 import time
 
 import torch
@@ -19,18 +18,9 @@ from benchmarks.faults.elastic_reference import (
     load_batch,
     loss,
 )
-from geartrain.elastic.join import join_job
 
 STEPS = 60
 STEP_SECONDS = 0.2
-
-
-def join(timeout):
-    invite = os.environ.pop("GEARTRAIN_JOIN")
-    ctx = gt.init()
-    join_job(ctx, invite, timeout)
-    os.environ["GEARTRAIN_JOIN"] = invite
-    return ctx
 
 
 def random_model(ctx):
@@ -48,7 +38,7 @@ def save(ctx, model, optimizer, out):
         save_file(state, out / "model" / "model.safetensors")
 
 
-def plain(tracer, strategy, out):
+def plain(tracer, strategy, out, batch_seconds=2 * STEP_SECONDS):
     """Several workers shard the model."""
     from torch.distributed.fsdp import fully_shard
 
@@ -60,15 +50,15 @@ def plain(tracer, strategy, out):
     scheduler = build_scheduler(optimizer)
     with gt.attach(model, optimizer, strategy=strategy, ctx=ctx, schedulers=[scheduler]) as job:
         for step in job.steps(STEPS, batch_size=BATCH):
+            time.sleep(batch_seconds * tracer.share)
             optimizer.zero_grad()
             loss(model, [values[job.share] for values in load_batch(step)]).backward()
             optimizer.step()
             scheduler.step()
-            time.sleep(STEP_SECONDS)
     save(ctx, model, optimizer, out)
 
 
-def trainer(tracer, strategy, out, timeout=None):
+def trainer(tracer, strategy, out):
     from transformers import TrainingArguments
 
     from geartrain.integrations.transformers import GeartrainTrainer
@@ -82,7 +72,7 @@ def trainer(tracer, strategy, out, timeout=None):
             time.sleep(STEP_SECONDS)
             return {"loss": loss(self.model, [x, labels])}
 
-    ctx = join(timeout)
+    ctx = gt.init()
     model = Regression()
     args = TrainingArguments(str(out), max_steps=STEPS, lr_scheduler_type="inverse_sqrt", warmup_steps=2, use_cpu=True)
     rows = [{"x": x, "labels": labels} for x, labels in zip(INPUTS, TARGETS, strict=True)]
@@ -91,7 +81,7 @@ def trainer(tracer, strategy, out, timeout=None):
     save(ctx, model, fitted.optimizer, out)
 
 
-def lightning(tracer, strategy, out, timeout=None):
+def lightning(tracer, strategy, out):
     from lightning.pytorch import LightningModule, Trainer
 
     from geartrain.integrations.lightning import GeartrainStrategy
@@ -109,7 +99,7 @@ def lightning(tracer, strategy, out, timeout=None):
             optimizer = build_optimizer(self)
             return [optimizer], [{"scheduler": build_scheduler(optimizer), "interval": "step"}]
 
-    ctx = join(timeout)
+    ctx = gt.init()
     model = Regression()
     fitted = Trainer(
         strategy=GeartrainStrategy(strategy),

@@ -4,7 +4,6 @@ They mostly wait, so they run at the same time. `ElasticJob.finish` checks that 
 strategy is a `Method`, it also compares every step of every node with a plain loop.
 """
 
-import json
 import os
 import signal
 import sys
@@ -15,16 +14,17 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from benchmarks.faults.elastic_chaos import Fault, Outcome, suffer
 from benchmarks.faults.elastic_job import FORK, ElasticJob, preload
 from benchmarks.faults.elastic_reference import LARGE_WIDTH, Method, build_model
 from benchmarks.faults.nodes import send_signal
-from geartrain.elastic.presence import SILENCE_SECONDS
 from tests.faults import elastic_loops
 
 DDP = Method()
 DILOCO = Method(period=3)
 DELAYED_TOP_K = Method(period=3, delay=2, density=0.25, width=LARGE_WIDTH)
 SHORT_TIMEOUT = "20 s"
+SHORT_DEADLINE = 8.0
 
 
 def steps_of(job, name):
@@ -36,112 +36,80 @@ def assert_no_step_was_lost(job, name):
     assert steps_of(job, name) == list(range(first, job.last_step(name) + 1))
 
 
-def node_faults(folder, method):
-    with ElasticJob(folder, method) as job:
-        job.start("a")
-        job.wait_for_rounds("a", 1)
-        job.start("bc")
-        job.wait_for_rounds("abc")
+def start_three_nodes(job):
+    job.start("a")
+    job.wait_for_rounds("a", 1)
+    job.start("bc")
+    job.wait_for_rounds("abc")
 
-        # The others have the result and their new residuals, and must undo both. The victim is the node that commits.
-        with job.hold("a", "acknowledgement"):
-            job.kill("a")
-        job.wait_for_rounds("bc")
-        job.start("a")
-        job.wait_for_rounds("abc")
+
+def node_faults(folder, method):
+    with ElasticJob(folder, method, deadline=SHORT_DEADLINE) as job:
+        start_three_nodes(job)
+        # The others have the result and their new residuals, and must undo both.
+        suffer(job, Outcome(Fault(0, "kill", "acknowledgement", "b", 0)))
+        suffer(job, Outcome(Fault(0, "hang", "step", "c", 0)))
 
         # A second node fails while the round is repeated.
         with job.hold("b", "exchange"):
             job.signal("b", signal.SIGSTOP)
-        with job.hold("a", "acknowledgement"):
-            job.wan.unplug("a")
-        job.wait_for_rounds("c", 1)
+        with job.hold("c", "acknowledgement"):
+            job.wan.unplug("c")
+        job.wait_for_rounds("a", 1)
         job.signal("b", signal.SIGCONT)
-        job.wan.change_address("a")
-        job.wan.plug("a")
+        job.wan.change_address("c")
+        job.wan.plug("c")
         job.wait_for_rounds("abc")
 
-        job.signal("c", signal.SIGTERM)
-        job.check_preempted("c")
+        job.raise_error("c")
         job.wait_for_rounds("ab", 1)
-        assert "left after step" in job.output("a") + job.output("b")
-
-        with job.hold("ab", "upload", partial(job.start, "c")) as donor:
-            job.kill(donor)
-        survivors = "abc".replace(donor, "")
-        job.wait_for_rounds(survivors)
-        job.finish(survivors)
-        assert "rolled the job back" not in job.output("c")
+        job.finish("ab")
+        assert "the sample cannot be read" in job.output("a")
+        assert_no_step_was_lost(job, "a")
+        assert [path.name for path in (folder / "b").glob("[!.]*")] == ["model"]
 
 
-def server_faults(folder, method):
-    with ElasticJob(folder, method) as job:
+def main_node_faults(folder, method):
+    """A short form of the chaos benchmark. The other nodes have no checkpoints, and are never restarted."""
+    faults = [
+        ("full disk", "any time"),
+        ("kill of the main node", "acknowledgement"),
+        ("lost server", "exchange"),
+        ("exception on the main node", "any time"),
+        ("SIGTERM to the main node", "exchange"),
+    ]
+    with ElasticJob(folder, method, checkpoint_every=7) as job:
+        start_three_nodes(job)
+        for kind, moment in faults:
+            suffer(job, Outcome(Fault(0, kind, moment, "a", 0)))
+        job.finish("abc")
+
+
+def a_resumed_job_has_other_options(folder):
+    """The running node follows the new learning rate and length."""
+    with ElasticJob(folder, "ddp", steps=1000) as job:
         job.start("ab")
         job.wait_for_rounds("ab")
-        for erase_store in (False, True):
-            with job.hold("b", "acknowledgement"):
-                job.kill_server(erase_store=erase_store)
-            job.start_server()
-            job.wait_for_rounds("ab")
-
-        # All nodes stop. A blank one comes first, then the one with the older checkpoint.
         job.signal("a", signal.SIGTERM)
         job.check_preempted("a")
-        job.wait_for_rounds("b")
-        job.signal("b", signal.SIGTERM)
-        job.check_preempted("b")
-        stop_time = time.monotonic()
-        newest = job.saved_step("b")
-        job.start("c")
-        job.wait_until(lambda: "job's state" in job.output("c"), "the blank node says why it waits")
-        job.start("a")
-        job.wait_until(lambda: job.entries("start", "a", stop_time), "the older checkpoint is loaded")
-        job.start("b")
-        job.wait_for_rounds("abc")
-        assert min(entry.step for entry in job.entries("work", "abc", stop_time)) == newest
-
-        # A power failure everywhere leaves only the checkpoints.
-        job.kill("abc")
-        job.kill_server(erase_store=True)
-        stop_time = time.monotonic()
-        job.start_server()
-        job.start("b")
-        job.wait_until(lambda: job.entries("start", "b", stop_time), "the newest checkpoint is loaded")
-        job.start("a")
-        job.wait_for_rounds("ab")
+        job.start("a", lr_scale=0.5)
+        job.wait_for_rounds("ab", 4)
         job.finish("ab")
-        assert min(entry.step for entry in job.entries("work", "ab", stop_time)) == newest
+        assert "repaired" not in job.output("a")
 
 
-def timeouts(folder):
-    """A straggler is waited for, a hung node is given up, and a node that has lost the server saves."""
-    with ElasticJob(folder, DDP, timeout=SHORT_TIMEOUT) as job:
-        job.start("a")
-        job.wait_for_rounds("a", 1)
-        job.start("b")
-        job.wait_for_rounds("ab")
-        with job.hold("b", "step"):
-            begin = time.monotonic()
-            time.sleep(SILENCE_SECONDS + 2)
-        job.wait_for_rounds("ab")
-        assert job.entries("load", "ab", begin) == []
-
-        with job.hold("b", "step"):
-            assert job.wait_for_exit("b") == {1}
-        job.wait_for_rounds("a")
-
-        job.kill_server()
-        assert job.wait_for_exit("a") == {1}
-        assert job.saved_step("a") == job.last_step("a")
-        job.start_server()
-        job.start("a")
-        job.wait_for_rounds("a")
-        job.finish("a")
-        assert_no_step_was_lost(job, "a")
+def shares_follow_the_speeds(folder, strategy, **options):
+    with ElasticJob(folder, strategy, min_nodes=2, **options) as job:
+        job.start("a", batch_seconds=0.4)
+        job.start("b", batch_seconds=1.2)
+        job.wait_for_rounds("ab", 25)
+        shares = job.last_share("a"), job.last_share("b")
+        job.finish("ab")
+        assert shares in [(32, 16), (34, 14), (36, 12), (38, 10)], shares
 
 
 def worker_faults(folder, strategy, method):
-    """One of a node's two workers freezes and returns. Then the other node is pre-empted, and this one is killed."""
+    """One of a node's two workers freezes and returns. Then the main node is pre-empted, and the other is killed."""
     with ElasticJob(folder, strategy, workers=2) as job:
         job.start("ab")
         job.wait_for_rounds("ab")
@@ -160,20 +128,31 @@ def worker_faults(folder, strategy, method):
         job.finish("a", method)
 
 
+def one_of_the_main_nodes_workers_raises(folder, method):
+    with ElasticJob(folder, str(method)) as job:
+        job.start("a", workers=2)
+        job.start("b")
+        job.wait_for_rounds("ab")
+        job.raise_error("a")
+        job.start("a", workers=2)
+        job.wait_for_rounds("ab")
+        job.finish("ab", DDP if method == DDP else None)
+
+
 def kill_and_join(folder, strategy, workers=(1, 1, 1), **options):
     """One of two nodes dies, and a third takes its place."""
     with ElasticJob(folder, strategy, min_nodes=2, **options) as job:
         job.start("a", workers=workers[0])
         job.start("b", workers=workers[1])
         job.wait_for_rounds("ab", 4)
-        with job.hold("a", "acknowledgement"):
-            job.kill("a")
+        with job.hold("b", "acknowledgement"):
+            job.kill("b")
         job.start("c", workers=workers[2])
-        job.wait_for_rounds("bc", 3)
-        job.finish("bc")
-        assert_no_step_was_lost(job, "b")
+        job.wait_for_rounds("ac", 3)
+        job.finish("ac")
+        assert_no_step_was_lost(job, "a")
         assert steps_of(job, "c")[0] > 4
-        assert "repaired" not in job.output("b")
+        assert "repaired" not in job.output("a")
 
 
 def unequal_nodes_with_buffers_and_a_moving_average(folder):
@@ -187,22 +166,19 @@ def unequal_nodes_with_buffers_and_a_moving_average(folder):
     kill_and_join(folder, "ddp", workers=(1, 3, 2), task=task)
 
 
-def auto_is_chosen_together_and_taken_over(folder):
+def auto_on_a_slow_link(folder):
     # Without local data, one of the nodes would stand by.
     kill_and_join(folder, "auto", task={"local_data": True}, link={"mbit": 2}, steps=2000, batch_seconds=0.05)
-    second, third = [json.loads((folder / name / "run.json").read_text()) for name in "bc"]
-    assert second["chosen"] != "ddp"
-    assert third["chosen"] in [second["chosen"], *(change["strategy"] for change in second["changes"])]
 
 
-def the_last_node_saves_if_too_few_are_left(folder):
+def the_main_node_saves_if_too_few_are_left(folder):
     with ElasticJob(folder, DDP, min_nodes=2, timeout=SHORT_TIMEOUT) as job:
-        job.start("a")
-        job.start("b", workers=2)
+        job.start("a", workers=2)
+        job.start("b")
         job.wait_for_rounds("ab")
-        job.kill("a")
-        assert job.wait_for_exit("b") == {1}
-        assert job.saved_step("b") == job.last_step("b")
+        job.kill("b")
+        assert job.wait_for_exit("a") == {1}
+        assert job.saved_step("a") == job.last_step("a")
 
 
 def a_slow_link_is_no_failure(folder):
@@ -214,7 +190,7 @@ def a_slow_link_is_no_failure(folder):
             assert "has failed" not in job.output("a") + job.output("b")
             job.signal("a", signal.SIGTERM)
         job.check_preempted("a")
-        assert len(job.entries("commit", "a")) == 1
+        assert [len(entry.members) for entry in job.entries("commit", "a")] == [2, 1]
 
 
 def nobody_waits_for_the_period_of_a_node_that_was_dropped(folder):
@@ -230,21 +206,16 @@ def nobody_waits_for_the_period_of_a_node_that_was_dropped(folder):
         job.finish("ab")
 
 
-def a_library_saves_without_the_server(folder, program, pattern):
-    with ElasticJob(folder, str(DILOCO), program=program, timeout=20) as job:
-        job.start("a")
-        job.wait_for_rounds("a")
-        job.kill_server()
-        assert job.wait_for_exit("a") == {1}
-        assert list((folder / "a").rglob(pattern))
-
-
 SCENARIOS = {
     "node_faults_ddp": partial(node_faults, method=DDP),
     "node_faults_delay_and_feedback": partial(node_faults, method=DELAYED_TOP_K),
-    "server_faults_ddp": partial(server_faults, method=DDP),
-    "server_faults_delay_and_feedback": partial(server_faults, method=DELAYED_TOP_K),
-    "timeouts": timeouts,
+    "main_faults_ddp": partial(main_node_faults, method=DDP),
+    "main_faults_delay_and_feedback": partial(main_node_faults, method=DELAYED_TOP_K),
+    "other_options": a_resumed_job_has_other_options,
+    "worker_raises_ddp": partial(one_of_the_main_nodes_workers_raises, method=DDP),
+    "worker_raises_diloco": partial(one_of_the_main_nodes_workers_raises, method=DILOCO),
+    "auto_shares": partial(shares_follow_the_speeds, strategy="auto"),
+    "attach_shares": partial(shares_follow_the_speeds, strategy="auto", program=elastic_loops.plain),
     "sharded_ddp": partial(worker_faults, strategy="parallel:dp_shard=2,replicate=ddp", method=DDP),
     "ddp_with_feedback": partial(kill_and_join, strategy=Method(density=0.25)),
     "node_faults_diloco": partial(node_faults, method=DILOCO),
@@ -266,8 +237,8 @@ SCENARIOS = {
         workers=(1, 2, 1),
     ),
     "unequal_nodes": unequal_nodes_with_buffers_and_a_moving_average,
-    "auto": auto_is_chosen_together_and_taken_over,
-    "too_few_nodes": the_last_node_saves_if_too_few_are_left,
+    "auto": auto_on_a_slow_link,
+    "too_few_nodes": the_main_node_saves_if_too_few_are_left,
     "slow_link": a_slow_link_is_no_failure,
     "dropped_straggler": nobody_waits_for_the_period_of_a_node_that_was_dropped,
     "attach_ddp": partial(kill_and_join, strategy="ddp", program=elastic_loops.plain),
@@ -279,8 +250,6 @@ SCENARIOS = {
     ),
     "trainer": partial(kill_and_join, strategy=str(DILOCO), program=elastic_loops.trainer),
     "lightning": partial(kill_and_join, strategy="ddp", program=elastic_loops.lightning),
-    "trainer_saves": partial(a_library_saves_without_the_server, program=elastic_loops.trainer, pattern="checkpoint-*"),
-    "lightning_saves": partial(a_library_saves_without_the_server, program=elastic_loops.lightning, pattern="*.ckpt"),
 }
 
 

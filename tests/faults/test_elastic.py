@@ -13,10 +13,11 @@ from tests.job_server import require_nats_server
 
 # The scenarios of one line run at the same time.
 CI_SCENARIOS = [
-    "node_faults_ddp node_faults_delay_and_feedback timeouts ddp_with_feedback",
-    "server_faults_ddp server_faults_delay_and_feedback sharded_ddp",
+    "node_faults_ddp node_faults_delay_and_feedback main_faults_ddp other_options",
+    "auto_shares attach_shares worker_raises_ddp sharded_ddp",
 ]
 SLOW_SCENARIOS = [
+    "main_faults_delay_and_feedback ddp_with_feedback worker_raises_diloco",
     "node_faults_diloco sharded_diloco two_workers_diloco",
     "low_rank ring int8 warmup",
     "streaming sparta cocod_sgd periods_by_time",
@@ -25,8 +26,8 @@ SLOW_SCENARIOS = [
     "too_few_nodes slow_link dropped_straggler",
     "attach_ddp attach_diloco attach_auto",
     "attach_sharded_ddp attach_sharded_diloco",
-    "trainer trainer_saves",
-    "lightning lightning_saves",
+    "trainer",
+    "lightning",
 ]
 
 
@@ -68,19 +69,18 @@ def test_every_scenario_is_listed(chaos):
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
 @pytest.mark.timeout(7200)
-def test_jobs_survive_100_random_faults(chaos, tmp_path):
-    outcomes = chaos.run_faults(100, tmp_path / "logs")
+def test_jobs_survive_random_faults(chaos, tmp_path):
+    outcomes = chaos.run_faults(chaos.DEFAULT_FAULTS, tmp_path / "logs")
     assert [outcome for outcome in outcomes if outcome.problem] == [], f"the nodes' output is in {tmp_path}"
-    assert sum(outcome.has_passed for outcome in outcomes) == 100
+    assert sum(outcome.has_passed for outcome in outcomes) == chaos.DEFAULT_FAULTS
 
 
 @pytest.mark.extended
 def test_every_job_gets_every_kind_of_fault(chaos):
-    faults = chaos.random_faults(100, seed=0)
-    for index, setup in enumerate(chaos.SETUPS):
-        kinds = {fault.kind for fault in faults if fault.setup == index}
-        assert kinds >= {*chaos.NODE_FAULTS, *chaos.SERVER_FAULTS, *chaos.STOPS}
-        assert (chaos.CLUSTER_FAULT in kinds) == setup.is_clustered
+    faults = chaos.random_faults(chaos.DEFAULT_FAULTS, seed=0, num_setups=len(chaos.SETUPS))
+    for index in range(len(chaos.SETUPS)):
+        assert {fault.kind for fault in faults if fault.setup == index} == set(chaos.KINDS)
+    assert sum(chaos.SETUPS[fault.setup] in chaos.DDP_SETUPS for fault in faults) == 100
 
 
 @pytest.fixture(scope="module")
@@ -100,11 +100,12 @@ def task(**options):
     )
 
 
+@pytest.mark.parametrize("main", [True, False])
 @pytest.mark.parametrize("strategy", ["fsdp", "single", "parameter_server", "dpsgd", "local_sgd:local_epochs=1"])
-def test_strategies_that_need_fixed_workers_are_refused(strategy, invite, tmp_path):
+def test_strategies_that_need_fixed_workers_are_refused(strategy, main, invite, tmp_path):
     workers = 1 if strategy == "single" else 2
     with pytest.raises(StrategyError, match=r"elastic|join"):
-        gt.train(task(), strategy=strategy, workers=workers, steps=1, join=invite, out=tmp_path / "run")
+        gt.train(task(), strategy=strategy, workers=workers, steps=1, join=invite, main=main, out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 

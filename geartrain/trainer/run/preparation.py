@@ -89,9 +89,8 @@ def prepare(
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    if (
-        options.node_role.is_elastic and not run.strategy.splits_model and run.strategy.name != "auto"
-    ):  # it checks itself
+    holds_replica = not run.strategy.splits_model and run.strategy.name != "auto"  # `auto` checks that itself
+    if options.node_role.is_elastic and holds_replica:
         _check_replica_fits(task, select_device(options.device, run.workers))
     elastic = _elastic_config(run.training_task(), options)  # without `lr_scale`, which nodes get with the state
     resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
