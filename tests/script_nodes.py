@@ -35,8 +35,7 @@ class ScriptNode:
         time.sleep(self.seconds_per_sample * len(rows))
         if self.index == 0 and job.step == self.join_step and not self.may_join.is_set():
             self.may_join.set()
-            peers = gt.init().elastic._peers
-            while not any(peer.is_waiting and peer.job_id for peer in peers.alive().values()):
+            while not gt.init().elastic.waiting_nodes():
                 time.sleep(0.02)
 
     @property
@@ -62,6 +61,7 @@ def with_two_workers_on_second_node(script):
 
 def _run_node(script, node, invite, folder):
     os.environ["GEARTRAIN_JOIN"] = invite
+    os.environ["GEARTRAIN_MAIN"] = str(int(node.index == 0))
     multiprocessing.set_start_method("fork", force=True)  # for data loaders, as in a script
     os.chdir(folder)
     torch.set_num_threads(1)
@@ -78,7 +78,7 @@ def _run_node(script, node, invite, folder):
 
 
 def run_nodes(script, server, folder, *, join_step=7, count=2, may_fail=False):
-    """Call `script(node)` on each node. All but the first start at `join_step`, or if that is None, at once."""
+    """Call `script(node)` on each node. All but the first, the main node, start at `join_step`, or if that is None, at once."""
     start_fork_server()
     context = multiprocessing.get_context("forkserver")
     may_join = context.Event()

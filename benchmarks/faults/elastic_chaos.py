@@ -275,9 +275,8 @@ def summarize(outcomes: Sequence[Outcome]) -> Outputs:
     yield (
         f"{len(errors)} of {len(outcomes)} faults passed, with final weights within "
         f"{max(errors, default=float('nan')):.0e} of the plain loop's. After "
-        f"{sum(pause <= TARGET_PAUSE for pause in pauses)} of {len(pauses)} failures of another node, other than hangs, "
-        f"the main node paused "
-        f"for at most {TARGET_PAUSE:g} s. Each pair is the median and the maximum."
+        f"{sum(pause <= TARGET_PAUSE for pause in pauses)} of {len(pauses)} failures of another node, apart from "
+        f"hangs, the main node paused for at most {TARGET_PAUSE:g} s. Each pair is the median and the maximum."
     )
     yield Header("fault", "faults", "passed", "seconds paused", "seconds paused by the return")
     for kind in KINDS:

@@ -131,12 +131,13 @@ class LoopCheckpointer(StepObserver):
     # --- the start ---
 
     def start(self) -> None:
-        self._run = self._lock_run()
-        if self._run is None:
+        run = self._lock_run()
+        if run is None:
             return
         self._state = LoopState(self._driver, self._scaler)
         if self._resume:
-            self._load_last_checkpoint(self._run)
+            self._load_last_checkpoint(run)
+        self._run = run
         self._saved_step = self._driver.step
         self._agreed_step = self._driver.step
         self._next_agreement = self._driver.step + 1

@@ -10,7 +10,6 @@ import signal
 import sys
 import threading
 import warnings
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -76,7 +75,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self.settings: dict[str, Any] = {}
         self.save_after_leaving: Callable[[], None] | None = None
         self.before_final_model: Callable[[], None] | None = None
-        self._job_sums = Counter[str]()
+        self._job_sums: dict[str, float] = {}
         self.job_losses: list[float] = []
         self.learning_rates = LearningRateLog()
         self._rate_before_update: float | None = None
@@ -288,8 +287,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def take_job_sums(self) -> dict[str, float]:
         """Return the totals of `add_sums` over all workers, as far as they were committed since the last call."""
-        sums = dict(self._job_sums)
-        self._job_sums.clear()
+        sums = self._job_sums
+        self._job_sums = {}
         return sums
 
     def job_metrics(self) -> dict[str, float]:
@@ -388,7 +387,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if has_new_loss and record.loss is not None and math.isfinite(record.loss):
             self.job_losses.append(record.loss)
         for report in record.reports.values():
-            self._job_sums.update(report.sums)
+            for name, value in report.sums.items():
+                self._job_sums[name] = self._job_sums.get(name, 0.0) + value
         self._report_other_learning_rates(record)
         self._follow_main_node(main_report(record))
 

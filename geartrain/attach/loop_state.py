@@ -102,7 +102,7 @@ class LoopState:
     def state_dict(self) -> dict[str, Any]:
         """Return the state. The weights and the optimizers are left out if they are those of the first worker."""
         driver = self._driver
-        state = {
+        state: dict[str, Any] = {
             "strategy": self._hooks.state_dict(),  # first, because it waits for transfers that change the weights
             "progress": driver.state_dict(),
             "scaler": {} if self._scaler is None else self._scaler.state_dict(),

@@ -449,7 +449,8 @@ class StepDriver:
         self.step = self.step
         self._share = None
         self.has_ended = True
-        _TRAINED_OPTIMIZERS.update(self.dispatcher.optimizers)
+        if self.step > 0:
+            _TRAINED_OPTIMIZERS.update(self.dispatcher.optimizers)
         self.observer.close()
 
     # --- shares ---

@@ -126,6 +126,7 @@ class Report(Message):
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
         learning_rates: Those of its local steps, if no scheduler in the recipe sets them.
         clipping: The limits at which its script clips in every local step, or None if they are unknown or vary.
+        optimizer_options: On the main node of a user's loop, its step, and its learning rates and the like as JSON.
         update_norm: The norm of its own contribution, or None if it had none.
         is_result_finite: Whether the result of the exchange was finite.
         replica: Its weights before the round is applied. None if there is nothing to compare.
@@ -149,6 +150,7 @@ class Report(Message):
     data_checksum: tuple[int, int] | None = None
     learning_rates: LearningRates = LearningRates()
     clipping: str | None = None
+    optimizer_options: tuple[NonNegativeInt, str] | None = None
     update_norm: float | None = None
     is_result_finite: bool = True
     replica: ReplicaSummary | None = None

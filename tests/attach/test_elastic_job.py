@@ -3,7 +3,9 @@
 import os
 import signal
 from collections import Counter
+from contextlib import suppress
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -11,10 +13,21 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.elastic import node as node_module
+from geartrain.attach.batch_source import BatchSource
+from geartrain.elastic import standby
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers_on_second_node
-from tests.trainer.example_loops import ROWS, SCRIPTS, Unattached, epoch_loop, gan, scaled_loop
+from tests.trainer.example_loops import (
+    INPUTS,
+    SCRIPTS,
+    TARGETS,
+    Unattached,
+    epoch_loop,
+    flat_weights,
+    gan,
+    make_model,
+    scaled_loop,
+)
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
 attach_ddp = partial(gt.attach, strategy="ddp")
@@ -32,12 +45,20 @@ def test_nodes_end_with_the_model_of_a_single_process(name, job_server, tmp_path
     assert_all_equal(nodes, SCRIPTS[name](Unattached))
 
 
-@pytest.mark.slow
-def test_prefetching_follows_the_shares(job_server, tmp_path):
-    nodes = run_nodes(lambda node: epoch_loop(attach_ddp, node.on_batch, loader_workers=1), job_server, tmp_path)
-    assert_all_equal(nodes, epoch_loop(Unattached))
-    # In the last batch of an epoch, a node without samples repeats one with a weight of zero.
-    assert 5 * ROWS <= len(nodes[0].rows + nodes[1].rows) <= 5 * ROWS + 5
+def test_shares_change_without_restarting_the_loaders_processes(job_server, tmp_path):
+    def script(node):
+        node.seconds_per_sample = [0.004, 0.02][node.index]
+        with mock.patch.object(
+            BatchSource, "load_indices", autospec=True, side_effect=BatchSource.load_indices
+        ) as load:
+            fit_mean(node, DataLoader(range(24 * 40 + 10), 24, num_workers=1), epochs=1)
+        return load.call_count
+
+    main, other = run_nodes(script, job_server, tmp_path, join_step=0)
+    assert sorted(main.rows + other.rows) == list(range(24 * 40 + 10))
+    assert len(other.batches[0]) == 12 and len(other.batches[-2]) <= 8
+    assert all(len(batch) % 2 == 0 for batch in main.batches + other.batches)  # as mixup needs, also in the last
+    assert (main.result, other.result) == (2, 1)  # only a node that joins takes samples at once
 
 
 def test_only_one_node_scales_its_loss(job_server, tmp_path):
@@ -64,9 +85,9 @@ def test_other_strategies_end_with_one_model(script, strategy, job_server, tmp_p
 @pytest.mark.parametrize("standby_steps", [8, pytest.param(100, marks=pytest.mark.slow)])
 def test_a_very_slow_node_stands_by_and_gets_the_final_model(standby_steps, job_server, tmp_path):
     def script(node):
-        node_module._FIRST_STANDBY_STEPS = standby_steps
-        node_module._STANDBY_PER_PAUSE = 0
-        node_module._SECONDS_BEFORE_STANDBY = 0
+        standby.FIRST_STANDBY_STEPS = standby_steps
+        standby.STANDBY_PER_PAUSE = 0
+        standby.SECONDS_BEFORE_STANDBY = 0
         node.seconds_per_sample = 0.25 if node.index else 0.004
         return epoch_loop(attach_ddp, node.on_batch)
 
@@ -100,18 +121,19 @@ def fit_mean(node, loader, epochs, plateau=False, **options):
                 (model.bias - values).square().mean().backward()
                 optimizer.step()
             if plateau:
-                scheduler.step(10 + epoch * [-1, 3][node.index])
+                scheduler.step(10 + epoch * [3, -1][node.index])
     return model.bias.item(), job.step, optimizer.param_groups[0]["lr"]
 
 
-def test_local_data_counts_by_its_size_and_plateaus_are_the_jobs(tmp_path):
+def test_local_data_counts_by_its_size_and_the_main_node_sets_the_learning_rate(tmp_path):
     def script(node):
         data = torch.ones(10) if node.index else torch.zeros(70)
         return fit_mean(node, DataLoader(data, 10), epochs=3, plateau=True, local=True)
 
     with start_server(tmp_path / "server", min_nodes=2) as server:
-        for node in run_nodes(script, server, tmp_path, join_step=None):
-            assert node.result == pytest.approx((0.125, 24, 0.5 / 4))
+        main, other = run_nodes(script, server, tmp_path, join_step=None)
+    assert main.result == pytest.approx((0.125, 24, 0.5 / 4))
+    assert other.result == pytest.approx((0.125, 24, 0.5 / 2))  # the last reduction came after the last step
 
 
 @pytest.mark.slow
@@ -135,19 +157,115 @@ def test_a_node_whose_sampler_differs_is_evicted(job_server, tmp_path):
     assert "other samples" in second.error
 
 
-@pytest.mark.slow
-def test_the_job_continues_after_its_first_node_gets_sigterm(job_server, tmp_path):
+def stoppable_loop(node, attach, stop, skipped_steps=()):
+    """`stop(job)` runs after each backward pass. The script catches Ctrl-C, and ends as if nothing had happened."""
+    model = make_model()
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    job = attach(model, optimizer, schedulers=[scheduler])
+    with suppress(KeyboardInterrupt):
+        for step in job.steps(20, batch_size=12):
+            rows = torch.arange(step, step + 12)[job.share]
+            if node is not None:
+                node.on_batch(job, rows)
+            if step in skipped_steps:
+                continue
+            optimizer.zero_grad()
+            (model(INPUTS[rows]) - TARGETS[rows]).square().mean().backward()
+            stop(job)
+            clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+            scheduler.step()
+    job.finish()
+    return flat_weights(model)
+
+
+def never(job):
+    pass
+
+
+def stop_by(how):
+    def stop(job):
+        if job.step != 10:
+            return
+        if how == "exception":
+            job.close()  # as at the exit of the interpreter, which a node of a test does not reach
+            raise ZeroDivisionError
+        os.kill(os.getpid(), signal.Signals[how])
+
+    return stop
+
+
+@pytest.mark.parametrize("how", ["SIGINT", pytest.param("SIGTERM", marks=pytest.mark.slow)])
+def test_another_node_that_stops_only_leaves(how, job_server, tmp_path):
     def script(node):
-        def on_batch(job, rows):
-            node.on_batch(job, rows)
-            if node.index == 0 and job.step == 14:
-                os.kill(os.getpid(), signal.SIGTERM)
+        stoppable_loop(node, attach_ddp, stop_by(how) if node.index else never)
+        return gt.init().elastic.final_step
 
-        return epoch_loop(attach_ddp, on_batch)
+    main, other = run_nodes(script, job_server, tmp_path, join_step=2, may_fail=True)
+    assert (main.result, other.result) == (20, None)
+    assert other.error is None if how == "SIGINT" else "SystemExit: 75" in other.error
+    assert not (tmp_path / "node-1" / ".geartrain").exists()
 
-    first, second = run_nodes(script, job_server, tmp_path, may_fail=True)
-    assert "SystemExit: 75" in first.error
-    assert second.result["lr"] == epoch_loop(Unattached)["lr"]
+
+@pytest.mark.parametrize(("how", "saved_step"), [("SIGINT", 11), ("SIGTERM", 11), ("exception", 10)])
+def test_the_main_node_saves_when_it_stops_and_resumes_without_any_code(how, saved_step, job_server, tmp_path):
+    def resume(node):
+        os.environ["GEARTRAIN_RESUME"] = "1"
+        return stoppable_loop(node, attach_ddp, never)
+
+    run_nodes(
+        lambda node: stoppable_loop(node, attach_ddp, stop_by(how)),
+        job_server,
+        tmp_path,
+        count=1,
+        join_step=None,
+        may_fail=True,
+    )
+    nodes = run_nodes(resume, job_server, tmp_path, join_step=12)
+    assert nodes[0].batches[0][0] == saved_step
+    assert_all_equal(nodes, stoppable_loop(None, Unattached, never))
+
+
+@pytest.mark.parametrize("strategy", ["ddp", pytest.param("auto:exact=true", marks=pytest.mark.slow)])
+def test_a_batch_that_the_main_node_skips_is_skipped_by_all(strategy, job_server, tmp_path):
+    def script(node):
+        return stoppable_loop(node, partial(gt.attach, strategy=strategy), never, [[5, 9, 19], [9]][node.index])
+
+    nodes = run_nodes(script, job_server, tmp_path, join_step=2)
+    assert_all_equal(nodes, stoppable_loop(None, Unattached, never, [5, 9, 19]))
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "local_sgd:period=3"])
+def test_a_batch_that_another_node_skips_drops_only_its_share(strategy, job_server, tmp_path):
+    def script(node):
+        node.seconds_per_sample = 0.01
+        weights = stoppable_loop(node, partial(gt.attach, strategy=strategy), never, [[], [5, 9]][node.index])
+        return weights, gt.init().elastic.record.dropped_samples
+
+    main, other = run_nodes(script, job_server, tmp_path, join_step=2)
+    torch.testing.assert_close(main.result[0], other.result[0], rtol=0, atol=0)
+    assert main.result[1] == sum(len(rows) for rows in other.batches if rows[-1] - 11 in (5, 9)) > 0
+
+
+@pytest.mark.parametrize("clears_gradients", [True, False])
+def test_a_skipped_update_is_told_from_an_unannounced_accumulation(clears_gradients, job_server, tmp_path):
+    def script(node):
+        model = torch.nn.Linear(1, 1)
+        torch.nn.init.zeros_(model.bias)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        with attach_ddp(model, optimizer, checkpoint_every=0) as job:
+            for step in job.steps(4):
+                if clears_gradients:
+                    optimizer.zero_grad()
+                model.bias.sum().backward()
+                if step % 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return model.bias.item()
+
+    [main] = run_nodes(script, job_server, tmp_path, count=1, join_step=None, may_fail=True)
+    assert main.result == -2 if clears_gradients else "num_microbatches" in main.error
 
 
 @pytest.mark.slow

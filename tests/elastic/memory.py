@@ -15,7 +15,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from geartrain.common.torch_compat import make_local_store
+from geartrain.common.torch_compat import make_local_store, make_prefix_store
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from geartrain.core.trace.rank_log import RankLog
 from geartrain.elastic.channel import Transfers
@@ -73,6 +73,7 @@ class MemoryServer(ExitStack):
         """Return the context of a new node with one worker. By default, the first is the main node."""
         recorder = RankLogRecorder(RankLog(0, "worker"))
         recorder.recording = False
+        store = make_local_store()
         config = RankConfig(
             rank=0,
             world_size=1,
@@ -84,6 +85,7 @@ class MemoryServer(ExitStack):
             make_group=lambda name, ranks, gloo: dist.group.WORLD,
             exit_with_error=_raise,
             on_step=lambda step: None,
+            make_store=lambda name: make_prefix_store(store, name),
         )
         ctx = RealContext(config, recorder, dist.group.WORLD, dist.group.WORLD)
         with self.lock:

@@ -6,7 +6,6 @@ import multiprocessing
 import os
 import time
 import traceback
-from contextlib import closing
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
@@ -17,9 +16,6 @@ from torch.nn import functional as F
 from torch.utils.data import IterableDataset, TensorDataset
 
 import geartrain as gt
-from geartrain.common.job_record import JobRecord
-from geartrain.elastic.client import Client
-from geartrain.elastic.invite import Invite
 from tests.job_server import start_server
 
 SIZE = 96
@@ -107,7 +103,7 @@ def assert_same_parameters(weights, model):
 
 @dataclass(frozen=True)
 class Node:
-    """One node's script. It fails in its first forward pass after step `fails_at`, once the last node has joined."""
+    """One node's script. It fails in its first forward pass after step `fails_at`, once all nodes have joined."""
 
     seconds_per_sample: float = 0.0
     joins_at: int = 0
@@ -155,17 +151,10 @@ class _Script(gt.Callback):
             return
         self.pending.append(indices.tolist())
         time.sleep(node.seconds_per_sample * len(indices))
-        if node.fails_at is not None and self.progress[self.index] >= node.fails_at and self.progress[-1] > 0:
+        if node.fails_at is not None and self.progress[self.index] >= node.fails_at and min(self.progress) > 0:
             if node.is_killed:
                 os._exit(0)
             raise ValueError("planned failure")
-
-
-def _read_record(invite_path):
-    with closing(Client(Invite.load(invite_path), f"test-{os.getpid()}")) as client:
-        while (entry := client.read()) is None:
-            client.wait(0.1)
-    return JobRecord.model_validate_json(entry.value)
 
 
 def _run_node(script, loss, task_options, options, path):
@@ -182,7 +171,8 @@ def _run_node(script, loss, task_options, options, path):
             time.sleep(node.seconds_per_sample * len(indices))
         return loss(model, indices)
 
-    options = {"batch": BATCH, "log_every": 1, "timeout": "60 s", "device": "cpu"} | options | node.options
+    defaults = {"batch": BATCH, "log_every": 1, "timeout": "60 s", "device": "cpu", "main": script.index == 0}
+    options = defaults | options | node.options
     task = make_task(sleeping_loss if "workers" in options else scripted_loss, **task_options | node.task_options)
     try:
         result = gt.train(task, **options | {"callbacks": [script, *options.get("callbacks", ())]})
@@ -192,9 +182,8 @@ def _run_node(script, loss, task_options, options, path):
         return
     outcome = SimpleNamespace(
         weights=result.model.state_dict(),
-        best_weights=result.best_model.state_dict() if "keep_best" in options else None,
+        best_weights=result.best_model.state_dict() if result.quality.best_step else None,
         result=type(result).model_validate(result.saved_fields()),
-        record=_read_record(options["join"]),
         quality=result.quality,
         events=result.nodes.job_events,
         steps=result.steps,
@@ -205,7 +194,7 @@ def _run_node(script, loss, task_options, options, path):
 
 
 def run_job(folder, nodes, loss=token_loss, task_options=None, min_nodes=1, **options):
-    """Return the outcomes of the nodes that finish. The last node must not fail."""
+    """Return the outcomes of the nodes that finish. The first is the main node, and must not fail."""
     make_optimizer(Model())  # these two import much, which the nodes then inherit
     importlib.import_module("geartrain.trainer.train")
     context = multiprocessing.get_context("fork")

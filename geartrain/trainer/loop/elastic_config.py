@@ -21,7 +21,6 @@ class ElasticConfig:
         invite, timeout, is_main: The arguments of `join_job`.
         micro_batch: The most samples in a forward pass of one of this node's workers.
         recipe: The result of `describe_task`.
-        standby_steps: For how long this node leaves the work to the others; see `ElasticNode.request_standby`.
     """
 
     invite: str = field(repr=False)
@@ -29,7 +28,6 @@ class ElasticConfig:
     is_main: bool = False
     micro_batch: int | None = None
     recipe: Recipe = field(default_factory=dict, repr=False)
-    standby_steps: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Whatever the speeds, joins and failures, the loop of `gt.train` with `ddp` trains what one process would.
+"""Whatever the speeds, memory, joins and failures, the loop of `gt.train` with `ddp` trains what one process would.
 
 Nodes are threads on a server in memory, and their clocks only count samples. `test_elastic_work.py` has real ones.
 """
@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from unittest import mock
 
 import pytest
+import torch
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import StepLR
 
 import geartrain as gt
-from geartrain.elastic import node as node_module
-from geartrain.elastic.protocol import Participant
+from geartrain.elastic import standby
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from tests.elastic.memory import MemoryServer
@@ -22,6 +22,7 @@ from tests.elastic.test_node import PATIENCE, in_thread, wait_until
 from tests.trainer import shared_job
 from tests.trainer.shared_job import BATCH, SIZE
 
+STRATEGY = gt.DDP(bucket_size=1)  # so that a backward pass can fail after its first exchange
 EPOCHS = 2
 STEPS = EPOCHS * SIZE // BATCH
 
@@ -34,6 +35,7 @@ class Plan:
     is_killed: bool = False
     micro_batch: int | None = None
     stands_by: bool = False
+    memory: int = BATCH
 
 
 PLANS = st.builds(
@@ -44,6 +46,7 @@ PLANS = st.builds(
     is_killed=st.booleans(),
     micro_batch=st.sampled_from([None, 2, 5]),
     stands_by=st.sampled_from([False, False, False, True]),
+    memory=st.sampled_from([BATCH, BATCH, 1, 3]),
 )
 
 
@@ -55,6 +58,11 @@ def already_joined(monkeypatch):
 
 class PlannedError(Exception):
     pass
+
+
+def run_out_of_memory(handle):
+    handle.remove()
+    raise torch.OutOfMemoryError
 
 
 def halve_every_epoch(optimizer):
@@ -82,28 +90,35 @@ class ThreadNode(gt.Callback):
             after_step=shared_job.count_uses,
             coupled_loss=False,
         )
-        elastic = ElasticConfig(
-            invite="", timeout=PATIENCE, micro_batch=plan.micro_batch, standby_steps=10**6 if plan.stands_by else 0
-        )
+        is_main = self.ctx.elastic.is_main
+        elastic = ElasticConfig(invite="", timeout=PATIENCE, is_main=is_main, micro_batch=plan.micro_batch)
         self._trainer = Trainer(
-            strategy=gt.DDP(), task=task, steps=STEPS, batch=BATCH, evaluate=False, callbacks=[self], elastic=elastic
+            strategy=STRATEGY, task=task, steps=STEPS, batch=BATCH, evaluate=False, callbacks=[self], elastic=elastic
         )
-        self.worker = self.ctx.bind(gt.DDP(), task)  # here, since all threads share the global generator
+        self.worker = self.ctx.bind(STRATEGY, task)  # here, since all threads share the global generator
+        if plan.stands_by and not is_main:
+            self.ctx.elastic.request_standby(10**6)
 
     def _loss(self, model, indices):
         self.seconds += self.plan.seconds_per_sample * len(indices)
         if self.plan.fails_at is not None and self.step >= self.plan.fails_at:
             self._server.transports[self.ctx.elastic.id].is_connected = not self.plan.is_killed
             raise PlannedError
-        return shared_job.token_loss(model, indices)
+        loss, count = shared_job.token_loss(model, indices)
+        if len(indices) > self.plan.memory + 1:
+            raise torch.OutOfMemoryError
+        if len(indices) > self.plan.memory:  # only in the backward pass, once some gradients are on their way
+            handle = model.linear.weight.register_post_accumulate_grad_hook(lambda _: run_out_of_memory(handle))
+        return loss, count
 
     def _is_due(self):
         running = [node.step for node in self._nodes if node.has_started and not node.has_ended]
         return max(running, default=STEPS) >= self.plan.joins_at
 
     def _has_arrived(self):
-        peers = getattr(self.ctx.elastic, "_peers", None)
-        return self.has_ended or (peers is not None and peers.own.job_id is not None)
+        node = self.ctx.elastic
+        has_asked = node.record is not None or getattr(node, "id", None) in self._server.waiting_nodes()
+        return self.has_ended or has_asked or bool(self.shown)
 
     def on_step(self, step):
         self.step = step
@@ -125,11 +140,10 @@ class ThreadNode(gt.Callback):
 
 def check_job(plans, min_nodes=1, standby_steps=4):
     """Return the nodes, once those that have not failed have the result of the plain loop."""
-    short_standby = {"_FIRST_STANDBY_STEPS": standby_steps, "_STANDBY_PER_PAUSE": 0, "_SECONDS_BEFORE_STANDBY": 0}
+    short_standby = {"FIRST_STANDBY_STEPS": standby_steps, "STANDBY_PER_PAUSE": 0, "SECONDS_BEFORE_STANDBY": 0}
     with (
         MemoryServer() as server,
-        mock.patch.multiple(node_module, **short_standby),
-        mock.patch.object(Participant, "_seconds_before_rollback", return_value=0),
+        mock.patch.multiple(standby, **short_standby),
     ):
         nodes = []
         nodes.extend(ThreadNode(server, plan, nodes, min_nodes) for plan in plans)
@@ -139,12 +153,11 @@ def check_job(plans, min_nodes=1, standby_steps=4):
 
     batches = shared_job.global_batches(STEPS)
     model, losses = shared_job.plain_loop(batches, max_grad_norm=0.5, make_scheduler=halve_every_epoch)
-    assert any(results)
+    assert results[0].job_losses == pytest.approx(losses, rel=1e-5)
     for node, result in zip(nodes, results, strict=True):
         if result is not None:
             shared_job.assert_same_parameters(node.worker.model.state_dict(), model)
             assert node.worker.model.uses.tolist() == [EPOCHS] * SIZE
-            assert result.job_losses == pytest.approx(losses, rel=1e-5)
     return nodes
 
 
@@ -157,15 +170,16 @@ def collect_process_groups():
 
 @pytest.mark.extended
 @settings(max_examples=25, deadline=None, phases=[Phase.explicit, Phase.generate])
-@example(plans=[Plan(fails_at=9, is_killed=True), Plan(stands_by=True)])
+@example(plans=[Plan(100.0), Plan(fails_at=9, is_killed=True), Plan(stands_by=True)])
+@example(plans=[Plan(memory=5), Plan(memory=2, joins_at=3)])
 @given(plans=st.lists(PLANS, min_size=2, max_size=4))
 def test_ddp_equals_one_process(plans):
-    check_job([replace(plans[0], joins_at=0), *plans[1:-1], replace(plans[-1], fails_at=None)])
+    check_job([replace(plans[0], joins_at=0, fails_at=None), *plans[1:]])
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("plan", "min_nodes"), [(Plan(100.0), 1), (Plan(stands_by=True), 2)])
 def test_a_standby_node_is_in_no_exchange_and_sees_the_job(plan, min_nodes):
-    active, standby = check_job([Plan(), plan], min_nodes, standby_steps=STEPS)
+    active, waiting = check_job([Plan(), plan], min_nodes, standby_steps=STEPS)
     assert active.ctx.elastic.rounds_by_num_nodes[2] <= 3
-    assert standby.shown
+    assert waiting.shown

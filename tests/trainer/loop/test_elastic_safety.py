@@ -1,4 +1,4 @@
-"""`gt.train` on forked nodes and a real server, when a node has another recipe or non-finite updates."""
+"""`gt.train` on forked nodes and a real server, when a node has another recipe, non-finite updates or an error."""
 
 import gc
 import math
@@ -16,6 +16,7 @@ from geartrain.common.errors import GeartrainError
 from tests.job_server import start_server
 from tests.trainer.shared_job import (
     BATCH,
+    DATA,
     Model,
     assert_same_parameters,
     global_batches,
@@ -71,10 +72,11 @@ def start_node(tmp_path):
             torch.set_num_threads(1)
             task = make_task(script.loss, **task_options or {})
             common = {"batch": BATCH, "steps": STEPS, "timeout": "2 min", "device": "cpu", "out": tmp_path / name}
+            common["main"] = name == "main"
             try:
                 result = gt.train(task, join=server.invite_path, callbacks=[script], **common | options)
                 outcome = (result.model.state_dict(), [event["kind"] for event in result.nodes.job_events])
-            except GeartrainError as error:
+            except (GeartrainError, OSError) as error:
                 outcome = f"{type(error).__name__}: {error}"
             path.write_bytes(pickle.dumps(outcome))
 
@@ -93,10 +95,10 @@ def start_node(tmp_path):
 
 
 def start_healthy_node(start_node, server, folder, other, task_options=None, **options):
-    wait = start_node("healthy", server, Script(folder / "started", folder / f"{other}.done"), task_options, **options)
+    wait = start_node("main", server, Script(folder / "started", folder / f"{other}.done"), task_options, **options)
     deadline = time.monotonic() + PATIENCE
     while not (folder / "started").exists():
-        assert time.monotonic() < deadline and not (folder / "healthy.done").exists(), wait()
+        assert time.monotonic() < deadline and not (folder / "main.done").exists(), wait()
         time.sleep(0.02)
     return wait
 
@@ -111,7 +113,7 @@ def test_an_old_run_with_another_schedule_is_refused_and_keeps_its_files(start_n
 
     old_options = {"lr_scheduler": decay_at(STEPS - 1)}
     with start_server(tmp_path / "earlier", 1) as earlier:
-        start_node("old", earlier, Script(), old_options, steps=STEPS - 2)()
+        start_node("old", earlier, Script(), old_options, steps=STEPS - 2, main=True)()
     files = read_files()
     (tmp_path / "old.done").unlink()
 
@@ -136,9 +138,67 @@ def test_the_job_goes_on_without_a_node_whose_loss_is_nan(strategy, start_node, 
     assert all(tensor.isfinite().all() for tensor in weights.values())
 
 
-def test_if_all_nodes_fail_the_job_saves_its_last_good_state(start_node, tmp_path):
+def test_a_diverged_job_resumes_with_another_learning_rate(start_node, tmp_path):
     with start_server(tmp_path / "server", 2) as server:
-        for wait in [start_node(name, server, Script(bad_steps=range(1, STEPS))) for name in "ab"]:
+        for wait in [start_node(name, server, Script(bad_steps=range(1, STEPS))) for name in ("main", "other")]:
             assert "no node had a finite update" in wait()
-        for wait in [start_node(name, server, Script(), resume=True) for name in "ab"]:
-            assert_same_parameters(wait()[0], plain_loop(global_batches(STEPS), mean_loss)[0])
+        nodes = [start_node("main", server, Script(), resume=True, lr_scale=0.5), start_node("other", server, Script())]
+        model, _ = plain_loop(
+            global_batches(STEPS),
+            mean_loss,
+            make_scheduler=lambda each: LambdaLR(each, lambda step: 0.5 if step else 1),
+        )
+        for wait in nodes:
+            assert_same_parameters(wait()[0], model)
+
+
+class UnreadableSample(Script):
+    def loss(self, model, indices):
+        if self.step == 12 and global_batches(13)[12][-1] in indices:
+            raise OSError("the image is truncated")
+        return super().loss(model, indices)
+
+
+def test_an_unreadable_sample_ends_the_job_with_a_checkpoint(start_node, job_server, tmp_path):
+    waiting = UnreadableSample(waits_for=tmp_path / "joined")
+    main = start_node("main", job_server, waiting)
+    other = start_node("other", job_server, UnreadableSample(started=tmp_path / "joined"))
+    assert "truncated" in other()
+    assert "truncated" in main()
+    assert [path.name for path in (tmp_path / "main").glob("checkpoints/step-*")] == ["step-00000012"]
+    weights, _ = start_node("main", job_server, Script(), resume=True)()
+    assert_same_parameters(weights, plain_loop(global_batches(STEPS), mean_loss)[0])
+
+
+def fail_after_step_3(model, step):
+    if step == 2:
+        raise OSError("after_step has failed")
+
+
+def fail_to_evaluate(model, batch):
+    if model.visits.count_nonzero() > 2 * BATCH:
+        raise OSError("the metric has failed")
+    return {"zero": 0.0}
+
+
+@pytest.mark.parametrize("task_options", [{"after_step": fail_after_step_3}, {"metrics": fail_to_evaluate}])
+def test_an_error_after_an_update_saves_that_step(task_options, start_node, job_server, tmp_path):
+    error = start_node("main", job_server, Script(), {"eval_data": DATA, **task_options}, evaluate_every=3)()
+    assert "has failed" in error
+    assert [path.name for path in (tmp_path / "main").glob("checkpoints/step-*")] == ["step-00000003"]
+
+
+class StopsEarly(Script):
+    steers = True
+
+    def on_log(self, metrics):
+        return gt.Action.STOP
+
+
+def test_another_node_that_stops_only_leaves(start_node, job_server, tmp_path):
+    main = start_healthy_node(start_node, job_server, tmp_path, "other")
+    start_node("other", job_server, StopsEarly(), log_every=1)()
+    weights, events = main()
+    assert "left" in events
+    assert_same_parameters(weights, plain_loop(global_batches(STEPS), mean_loss)[0])
+    assert not (tmp_path / "other").exists()

@@ -1,25 +1,19 @@
 """An elastic job trains what one process would, whoever takes part. Every node is a process on a real server."""
 
 import copy
-import json
+import re
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
+from safetensors.torch import load_file
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.auto import adaptive, hardware, run_choice
-from geartrain.auto.links import MeasuredLink
-from geartrain.auto.review import Proposal
-from geartrain.auto.step_timer import StepTimer
-from geartrain.elastic.shares import SpeedMeter
 from geartrain.reports.training_page import training_page
-from geartrain.trainer.run.backend import Resolution
 from tests.trainer.shared_job import (
     BATCH,
     DATA,
@@ -56,7 +50,7 @@ def halve_every_epoch(optimizer):
 
 
 def check_ddp_equals_one_process(folder, nodes):
-    nodes = [replace(nodes[0], joins_at=0), *nodes[1:-1], replace(nodes[-1], fails_at=None)]
+    nodes = [replace(nodes[0], joins_at=0, fails_at=None), *nodes[1:]]
     task_options = {"max_grad_norm": 0.5, "lr_scheduler": halve_every_epoch, "after_step": count_uses}
     outcomes = run_job(folder, nodes, task_options=task_options, strategy="ddp", epochs=3)
 
@@ -64,71 +58,21 @@ def check_ddp_equals_one_process(folder, nodes):
     for outcome in outcomes:
         assert_same_parameters(outcome.weights, model)
         assert outcome.weights["uses"].tolist() == [3] * SIZE
-        assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)
-        assert {metrics.step: metrics.loss for metrics in outcome.logged} == pytest.approx(losses, rel=1e-5)
-        kinds = [event["kind"] for event in outcome.events]
-        assert kinds.count("joined") >= len(nodes)
-        assert kinds.count("failed") + kinds.count("left") >= len(nodes) - len(outcomes)
-    largest_pass = max(len(indices) for _, indices in outcomes[-1].passes)
-    assert largest_pass <= (nodes[-1].options.get("micro_batch") or BATCH)
+    main = outcomes[0]
+    assert main.quality.losses == pytest.approx(losses, rel=1e-5)
+    assert {metrics.step: metrics.loss for metrics in main.logged} == pytest.approx(losses, rel=1e-5)
+    kinds = [event["kind"] for event in main.events]
+    assert kinds.count("joined") >= len(nodes)
+    assert kinds.count("failed") + kinds.count("left") >= len(nodes) - len(outcomes)
+    largest_pass = max(len(indices) for _, indices in main.passes)
+    assert largest_pass <= (nodes[0].options.get("micro_batch") or BATCH)
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_ddp_equals_one_process(tmp_path):
-    nodes = [Node(0.001, fails_at=12, is_killed=True), Node(0.05), Node(0.003, 3, options={"micro_batch": 2})]
+    nodes = [Node(0.003, options={"micro_batch": 2}), Node(0.001, fails_at=12, is_killed=True), Node(0.02, 3)]
     check_ddp_equals_one_process(tmp_path, nodes)
-
-
-@pytest.mark.parametrize(
-    "workers", [pytest.param(1, marks=pytest.mark.extended), pytest.param(2, marks=pytest.mark.slow)]
-)
-def test_a_node_that_auto_leaves_out_gets_the_model_and_the_curves(tmp_path, workers):
-    def choose(request):
-        return Resolution(strategy=gt.DDP(), standby_steps=0 if request.options.out is None else 8)
-
-    nodes = [Node(), Node(options={"out": tmp_path / "standby", "workers": workers, "progress": True})]
-    options = {"strategy": "auto", "steps": 8, "evaluate_every": 4, "workers": 1}
-    with mock.patch("geartrain.simulator.runs.backend.load_entry_point", return_value=choose):
-        outcomes = run_job(tmp_path, nodes, task_options={"eval_data": DATA}, min_nodes=2, **options)
-    model, losses = plain_loop(global_batches(8))
-    for outcome in outcomes:
-        assert_same_parameters(outcome.weights, model)
-        assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)
-        assert list(outcome.quality.evaluations) == [4, 8]
-        assert str(outcome.result)
-        assert training_page(outcome.result)
-    assert {metrics.num_nodes for metrics in outcomes[0].logged} == {1}
-
-
-@pytest.mark.extended
-def test_the_first_review_of_auto_uses_the_links_that_were_measured_at_the_start(tmp_path, monkeypatch):
-    def propose(review, links, *_):
-        (tmp_path / "bandwidths").write_text(json.dumps([links[node].bandwidth for node in review.nodes]))
-        return Proposal(exchange="ddp", reason="the test says so", step_seconds=1e-4)
-
-    # By these times, the job gains from both nodes and could gain from another exchange.
-    monkeypatch.setattr(StepTimer, "compute", 1e-4)
-    monkeypatch.setattr(StepTimer, "wait", 4e-5)
-    monkeypatch.setattr(SpeedMeter, "speed", BATCH / 2e-4)
-    monkeypatch.setattr(run_choice._Chooser, "_with_standby_nodes", lambda self, job, choice, hardware: choice)
-    monkeypatch.setattr(hardware, "measure_node_links", lambda *_: (MeasuredLink(0.0, 1e9), MeasuredLink(0.0, 2e9)))
-    monkeypatch.setattr(adaptive, "measure_node_links", None)
-    monkeypatch.setattr(adaptive, "PAYBACK", 0)
-    monkeypatch.setattr(adaptive, "propose", propose)
-    run_job(tmp_path, [Node(), Node()], min_nodes=2, strategy="auto:exact=true", steps=8)
-    assert sorted(json.loads((tmp_path / "bandwidths").read_text())) == [1e9, 2e9]
-
-
-@pytest.mark.extended
-def test_auto_times_the_share_that_a_node_has_with_one_peer(tmp_path, monkeypatch):
-    def measure_step_times(ctx, task, num_samples):
-        (tmp_path / "samples").write_text(str(num_samples))
-        return [1e-3]
-
-    monkeypatch.setattr(run_choice, "measure_step_times", measure_step_times)
-    run_job(tmp_path, [Node()], strategy="auto", steps=2)
-    assert int((tmp_path / "samples").read_text()) == BATCH // 2
 
 
 @pytest.mark.slow
@@ -141,7 +85,7 @@ def test_ddp_equals_one_process_in_many_jobs(tmp_path_factory, nodes):
 
 @pytest.mark.extended
 def test_stream_is_read_once(tmp_path):
-    nodes = [Node(0.002, fails_at=12), Node(0.002, joins_at=3)]
+    nodes = [Node(0.002), Node(0.002, joins_at=3, fails_at=12)]
     outcomes = run_job(tmp_path, nodes, task_options={"train_data": Stream()}, steps=24)
     model, _ = plain_loop(EVERY_SAMPLE.repeat(3).split(BATCH))
     assert_same_parameters(outcomes[-1].weights, model)
@@ -209,12 +153,15 @@ def test_local_sgd_counts_by_samples_and_evaluates_the_mean(tmp_path):
             for model in models:
                 model.load_state_dict(merged.state_dict())
         evaluation_loss = mean_loss(weighted_mean(models, [len(share) for share in shares]), EVERY_SAMPLE).item()
-        for outcome in outcomes:
-            assert outcome.quality.losses[step] == pytest.approx(job_loss, rel=1e-5)
-            if step % 5 == 0:
-                assert outcome.quality.evaluations[step]["loss"] == pytest.approx(evaluation_loss, rel=1e-5)
+        assert outcomes[0].quality.losses[step] == pytest.approx(job_loss, rel=1e-5)
+        if step % 5 == 0:
+            assert outcomes[0].quality.evaluations[step]["loss"] == pytest.approx(evaluation_loss, rel=1e-5)
     for outcome in outcomes:
         assert_same_parameters(outcome.weights, models[0])
+
+
+def list_files(folder):
+    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("[!.]*") if path.is_file())
 
 
 def reduce_on_plateau(optimizer):
@@ -222,7 +169,7 @@ def reduce_on_plateau(optimizer):
 
 
 @pytest.mark.extended
-def test_plateau_schedule_early_stopping_and_best_model_outlive_the_first_node(tmp_path):
+def test_the_main_node_writes_what_one_process_would_and_the_others_only_the_model(tmp_path):
     model = make_task().build_model(0)
     optimizer = make_optimizer(model)
     scheduler = reduce_on_plateau(optimizer)
@@ -237,13 +184,19 @@ def test_plateau_schedule_early_stopping_and_best_model_outlive_the_first_node(t
     assert optimizer.param_groups[0]["lr"] < 0.05
 
     nodes = [
-        Node(0.002, fails_at=14, options={"out": tmp_path / "first"}),
-        Node(0.002, joins_at=4, options={"out": tmp_path / "second"}),
+        Node(0.002, options={"out": tmp_path / "main"}),
+        Node(0.002, joins_at=4, options={"out": tmp_path / "other", "batch": 4, "steps": 5, "evaluate_every": 2}),
+        Node(0.002, options={"out": tmp_path / "main"}),  # on a shared disk
     ]
     task_options = {"eval_data": DATA, "eval_batch_size": 7, "lr_scheduler": reduce_on_plateau}
     # Only the first evaluation counts as an improvement, so the job stops after the eighth.
     options = {"evaluate_every": 3, "keep_best": "loss", "callbacks": [gt.EarlyStopping(patience=7, min_delta=100)]}
-    outcome = run_job(tmp_path, nodes, task_options=task_options, steps=60, **options)[-1]
+    outcome, other, _ = run_job(tmp_path, nodes, task_options=task_options, steps=60, **options)
+    gt.train(make_task(**task_options), batch=BATCH, steps=60, device="cpu", out=tmp_path / "alone", **options)
+    assert list_files(tmp_path / "main") == list_files(tmp_path / "alone")
+    assert list_files(tmp_path / "other") == ["model/model.safetensors"]
+    assert_same_parameters(load_file(tmp_path / "other" / "model" / "model.safetensors"), model)
+    assert max(len(indices) for _, indices in other.passes) <= 4
     assert outcome.steps == 24
     losses = {step: metrics["loss"] for step, metrics in outcome.quality.evaluations.items()}
     assert losses == pytest.approx(evaluations, rel=1e-4)
@@ -262,17 +215,16 @@ def test_nodes_with_two_workers_accumulate_and_stand_by(tmp_path, strategy):
     model, losses = plain_loop(global_batches(8), max_grad_norm=0.5)
     for outcome in outcomes:
         assert_same_parameters(outcome.weights, model)
-        assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)
-        assert outcome.quality.evaluations[8]["loss"] == pytest.approx(token_loss(model, EVERY_SAMPLE)[0].item(), 1e-4)
+    assert outcomes[0].quality.losses == pytest.approx(losses, rel=1e-5)
+    assert outcomes[0].quality.evaluations[8]["loss"] == pytest.approx(token_loss(model, EVERY_SAMPLE)[0].item(), 1e-4)
 
 
 @pytest.mark.slow
 def test_lost_samples_are_counted_and_the_report_marks_the_failure(tmp_path):
-    nodes = [Node(0.002, fails_at=6), Node(0.002, options={"out": tmp_path / "out"})]
+    nodes = [Node(0.002, options={"out": tmp_path / "out"}), Node(0.002, fails_at=6)]
     [outcome] = run_job(tmp_path, nodes, strategy="local_sgd:period=4", steps=40)
-    record = outcome.record
-    assert 0 < record.dropped_samples <= 4 * BATCH
-    assert record.samples + record.dropped_samples == 40 * BATCH
+    [dropped] = re.findall(r"dropped (\d+) sample", " ".join(outcome.result.notes))
+    assert 0 < int(dropped) <= 4 * BATCH
     [event] = [event for event in outcome.events if event["kind"] == "left"]
     assert f"{event['name']} left" in training_page(outcome.result)
     assert outcome.logged[-1].num_nodes == 1
@@ -286,7 +238,7 @@ def test_resumed_job_continues_its_order_and_a_new_node_takes_its_batch(tmp_path
     model, losses = plain_loop(global_batches(24))
     for outcome in outcomes:
         assert_same_parameters(outcome.weights, model)
-        assert outcome.quality.losses == pytest.approx(losses, rel=1e-5)
+    assert outcomes[0].quality.losses == pytest.approx(losses, rel=1e-5)
 
 
 class TrackingModel(Model):
@@ -306,6 +258,6 @@ def test_outdated_buffers_of_a_standby_node_reach_no_model(tmp_path):
     nodes = [Node(seconds, options={"out": tmp_path / str(seconds)}) for seconds in (0.0, 0.5)]
     task_options = {"model": TrackingModel, "eval_data": DATA}
     options = {"steps": 8, "evaluate_every": 4, "keep_best": "loss"}
-    for outcome in run_job(tmp_path, nodes, task_options=task_options, min_nodes=2, **options):
-        assert outcome.weights["passes"].item() == pytest.approx(8)
-        assert outcome.best_weights["passes"].item() == pytest.approx(outcome.quality.best_step)
+    main, standby = run_job(tmp_path, nodes, task_options=task_options, min_nodes=2, **options)
+    assert main.weights["passes"].item() == standby.weights["passes"].item() == pytest.approx(8)
+    assert main.best_weights["passes"].item() == pytest.approx(main.quality.best_step)

@@ -1,0 +1,210 @@
+"""The checkpoints that the job writes of a script which has none. A resumed script equals one that never stopped."""
+
+import errno
+import os
+import sys
+from collections import Counter
+from contextlib import nullcontext
+
+import pytest
+import torch
+from torch.nn.functional import dropout, mse_loss
+from torch.optim.lr_scheduler import ExponentialLR, StepLR
+from torch.utils.data import DataLoader
+
+import geartrain as gt
+from geartrain.attach import checkpoints, loop_state
+from geartrain.checkpoint import retry, script_runs
+from geartrain.common.errors import ConfigurationError, StrategyError, TaskError
+from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
+
+ROWS = 12
+STEPS = 9
+
+
+class Crash(Exception):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def new_script(tmp_path, monkeypatch):
+    """Return what the script would run at its exit."""
+    at_exit = []
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    monkeypatch.delattr(sys, "last_value", raising=False)
+    monkeypatch.setattr(checkpoints, "_finished_jobs", Counter())
+    monkeypatch.setattr(checkpoints, "atexit", type("Exit", (), {"register": lambda *call: at_exit.append(call)}))
+    return at_exit
+
+
+def train(visit=lambda place, step: None, *, lr=0.1, is_plain=False, has_noise=False, batch_size=4, **options):
+    """Three epochs of three steps, with a schedule for each place at which scripts have one."""
+    model = make_model()
+    optimizers = [torch.optim.SGD(model[0].parameters(), lr, 0.9), torch.optim.Adam(model[2].parameters(), lr / 10)]
+    per_step = ExponentialLR(optimizers[0], 0.9)
+    per_epoch = StepLR(optimizers[1], 1, 0.5)
+    generator = torch.Generator().manual_seed(0)
+    job = Unattached()
+    if not is_plain:
+        job = gt.attach(model, optimizers, strategy="ddp", schedulers=[per_step, per_epoch], **options)
+    loader = job.shard(DataLoader(range(ROWS), batch_size, shuffle=True, generator=generator))
+    steps = []
+    with nullcontext() if is_plain else job:
+        for _ in job.epochs(3):
+            optimizers[0].param_groups[0]["momentum"] *= 0.8
+            for rows in loader:
+                steps.append(len(steps) + 1 if is_plain else job.step + 1)
+                visit("before the update", steps[-1])
+                model.zero_grad()
+                mse_loss(dropout(model(INPUTS[rows]), 0.5, training=has_noise), TARGETS[rows]).backward()
+                for optimizer in optimizers:
+                    optimizer.step()
+                if visit("after the update", steps[-1]) == "halve":
+                    for group in [optimizer.param_groups[0] for optimizer in optimizers]:
+                        group["lr"] /= 2
+                per_step.step()
+            visit("in the evaluation", steps[-1])
+            per_epoch.step()
+    return flat_weights(model), steps
+
+
+def crash(place, step, **options):
+    def visit(*point):
+        if point == (place, step):
+            raise Crash
+
+    with pytest.raises(Crash):
+        train(visit, **options)
+
+
+def saved(folder):
+    return sorted(path.parent.relative_to(folder).as_posix() for path in folder.rglob("checkpoint.json"))
+
+
+@pytest.mark.parametrize(
+    ("place", "step", "first_step"),
+    [
+        ("before the update", 4, 4),
+        ("before the update", 5, 5),
+        ("after the update", 3, 4),
+        ("after the update", 5, 6),
+        ("in the evaluation", 3, 4),
+        ("in the evaluation", 6, 7),
+    ],
+)
+def test_a_script_resumes_exactly_wherever_it_has_crashed(place, step, first_step):
+    crash(place, step, checkpoint_dir="saved", has_noise=True)
+    weights, steps = train(checkpoint_dir="saved", has_noise=True, resume=True)
+    assert steps == list(range(first_step, STEPS + 1))
+    torch.testing.assert_close(weights, train(is_plain=True, has_noise=True)[0], rtol=0, atol=0)
+
+
+def test_a_resumed_script_has_its_new_learning_rate():
+    crash("before the update", 5, checkpoint_every=100)
+    expected, _ = train(lambda place, step: "halve" if step == 4 else None, is_plain=True)
+    torch.testing.assert_close(train(lr=0.05, resume=True)[0], expected)
+
+
+def test_a_new_start_neither_resumes_nor_changes_an_earlier_run(tmp_path, monkeypatch):
+    parent = tmp_path / ".geartrain" / "train"
+    crash("before the update", 8, checkpoint_every=2)
+    crash("before the update", 2, checkpoint_every=2)
+    assert saved(parent) == [f"run-1/step-0000000{step}" for step in (4, 6, 7)] + ["run-2/step-00000001"]
+
+    monkeypatch.setenv("GEARTRAIN_RESUME", "1")
+    crash("before the update", 3)
+    assert saved(parent)[-1] == "run-2/step-00000002"
+    monkeypatch.setenv("GEARTRAIN_RESUME", str(parent / "run-1"))
+    assert train()[1] == [8, 9]
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_default_checkpoints_go_once_the_script_has_ended_normally(has_crashed, new_script, tmp_path, monkeypatch):
+    train(checkpoint_every=4)
+    if has_crashed:
+        monkeypatch.setattr(sys, "last_value", Crash(), raising=False)
+    for function, *args in new_script:
+        function(*args)
+    assert (tmp_path / ".geartrain").exists() == has_crashed
+
+
+def test_the_second_job_of_a_script_does_not_resume_its_first():
+    train(checkpoint_every=4, resume=True)
+    assert train(checkpoint_every=4, resume=True)[1][0] == 1
+
+
+def test_a_running_job_locks_its_folder(tmp_path):
+    def start_again(place, step):
+        if (place, step) == ("before the update", 1):
+            with pytest.raises(TaskError):
+                train(checkpoint_dir="saved", resume=True)
+            train(checkpoint_dir="saved")
+
+    train(start_again, checkpoint_dir="saved")
+    assert saved(tmp_path / "saved") == ["run-1/step-00000009", "run-2/step-00000009"]
+
+
+def test_a_checkpoint_on_a_full_disk_warns_and_is_retried(tmp_path, monkeypatch, caplog):
+    write_state = script_runs.write_state
+
+    def fail_once(folder, state):
+        monkeypatch.setattr(script_runs, "write_state", write_state)
+        write_state(folder, state)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(script_runs, "write_state", fail_once)
+    monkeypatch.setattr(retry, "_FIRST_DELAY_SECONDS", 0.0)
+    train(checkpoint_dir="saved", checkpoint_every=6)
+    assert os.strerror(errno.ENOSPC) in caplog.text
+    assert [path.name for path in sorted(tmp_path.glob("saved/run-1/step-*"))] == ["step-00000007", "step-00000009"]
+
+
+def test_weights_with_nan_replace_no_checkpoint(tmp_path):
+    train(lr=float("inf"), checkpoint_dir="saved", checkpoint_every=4)
+    assert saved(tmp_path / "saved") == []
+
+
+@pytest.mark.parametrize("has_same_base", [True, False])
+def test_large_frozen_weights_are_checked_instead_of_saved(has_same_base, tmp_path, monkeypatch):
+    def tune(base, steps):
+        model = torch.nn.Linear(1000, 1)
+        torch.nn.init.constant_(model.weight, base).requires_grad_(False)
+        optimizer = torch.optim.SGD([model.bias], 0.1)
+        with gt.attach(model, optimizer, strategy="ddp", checkpoint_dir="saved", resume=True) as job:
+            for _ in job.steps(steps):
+                model.bias.sum().backward()
+                optimizer.step()
+
+    monkeypatch.setattr(loop_state, "_MIN_OMITTED_BYTES", 4000)
+    tune(1.0, 1)
+    with nullcontext() if has_same_base else pytest.raises(ConfigurationError, match="weight"):
+        tune(1.0 if has_same_base else 2.0, 2)
+    assert len(saved(tmp_path / "saved")) == 1 + has_same_base
+
+
+def test_another_batch_size_is_refused_and_loses_nothing(tmp_path):
+    crash("before the update", 5, checkpoint_dir="saved")
+    with pytest.raises(ConfigurationError, match="batch 4, here 6"):
+        train(checkpoint_dir="saved", resume=True, batch_size=6)
+    assert saved(tmp_path / "saved") == ["run-1/step-00000004"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"checkpoint_every": -1}, {"checkpoint_every": "soon"}, {"checkpoint_dir": 3}, {"resume": "nowhere"}],
+)
+def test_invalid_arguments_are_refused(options):
+    with pytest.raises(ConfigurationError):
+        train(**options)
+
+
+def test_an_optimizer_that_is_ahead_of_the_job_is_refused():
+    model = make_model()
+    optimizer = torch.optim.Adam(model.parameters())
+    model(INPUTS).sum().backward()
+    optimizer.step()
+    with pytest.raises(StrategyError, match="1 step"), gt.attach(model, optimizer, strategy="ddp") as job:
+        next(job.steps(5))
+    with gt.attach(model, optimizer, strategy="ddp") as job:
+        assert next(job.steps(1, 5)) == 1
