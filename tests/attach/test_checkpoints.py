@@ -16,6 +16,7 @@ import geartrain as gt
 from geartrain.attach import checkpoints, loop_state
 from geartrain.checkpoint import retry, script_runs
 from geartrain.common.errors import ConfigurationError, StrategyError, TaskError
+from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
 ROWS = 12
@@ -28,14 +29,15 @@ class Crash(Exception):
 
 @pytest.fixture(autouse=True)
 def new_script(tmp_path, monkeypatch):
-    """Return what the script would run at its exit."""
+    """Yield what the script would run at its exit."""
     at_exit = []
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", ["train.py"])
     monkeypatch.delattr(sys, "last_value", raising=False)
     monkeypatch.setattr(checkpoints, "_finished_jobs", Counter())
     monkeypatch.setattr(checkpoints, "atexit", type("Exit", (), {"register": lambda *call: at_exit.append(call)}))
-    return at_exit
+    with temporary_process_groups():
+        yield at_exit
 
 
 def train(visit=lambda place, step: None, *, lr=0.1, is_plain=False, has_noise=False, batch_size=4, **options):
