@@ -40,6 +40,7 @@ def _typer_option(metavar: str, text: str) -> Any:
 
 _FLAG_TYPES = {
     "bool": bool,
+    "bool | None": bool,
     "int": int,
     "int | None": int,
     "float | None": float,

@@ -153,7 +153,6 @@ class TrainingOptions:
         None,
         "Be the main node of the elastic job, which decides and writes the results. Default: $GEARTRAIN_MAIN.",
         details="A job needs exactly one. It trains alone until others join.",
-        metavar=None,
     )
     micro_batch: int | None = _option(
         None,
