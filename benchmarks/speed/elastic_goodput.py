@@ -54,7 +54,10 @@ ROUTES = (
 
 @contextmanager
 def _nats(invite: Invite, rank: int) -> Iterator[Exchange]:
-    with closing(Client(invite, NODES[rank])) as client, closing(client.channel("benchmark", NODES)) as channel:
+    with (
+        closing(Client(invite, NODES[rank], "worker")) as client,
+        closing(client.channel("benchmark", NODES)) as channel,
+    ):
 
         def exchange(data: bytearray) -> None:
             channel.send(1 - rank, 0, memoryview(data))

@@ -231,6 +231,11 @@ def test_only_a_node_behind_a_hopeless_link_stands_by(bandwidth, standby):
     assert (proposal.exchange, proposal.standby) == ("ddp", standby)
 
 
+def test_the_main_node_never_stands_by():
+    links = {"a": MeasuredLink(1e-4, 1.0), "b": MeasuredLink(1e-4, 1e9), "c": MeasuredLink(1e-4, 1e9)}
+    assert "a" not in propose(elastic_review({"a": 20, "b": 20, "c": 20}), links, mlp(), AdaptationLimits()).standby
+
+
 @pytest.mark.parametrize(
     ("exchange", "ratio", "is_faster"),
     [("ddp", 0.9, True), ("ddp", 1.1, False), ("local_sgd:period=32", 1.1, True), ("local_sgd:period=32", 1.4, False)],

@@ -113,8 +113,6 @@ def test_the_period_of_a_lone_node_ends_three_steps_after_a_join(job_server, tmp
     assert bias == first.result[1]
     assert steps[2] != first.result[2][-len(steps) + 2]
     assert steps[3:] == first.result[2][-len(steps) + 3 :]
-    status = gt.status(job_server.invite_path)
-    assert len({node.name for node in status.nodes if node.state == "finished"}) == 2
 
 
 def test_a_gan_stays_exact(job_server, tmp_path):

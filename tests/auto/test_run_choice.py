@@ -1,7 +1,5 @@
 """`auto` in `train`, `compare` and `predict`, and the hint of `ddp`."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 from torch import nn
@@ -10,9 +8,6 @@ import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
 from geartrain.auto import rule
 from geartrain.auto import run_choice as auto_choice
-from geartrain.auto.choice import choose
-from geartrain.auto.hardware import Hardware
-from geartrain.auto.links import MeasuredLink
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.preflight import PreflightCheck
 from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, with_memory
@@ -85,38 +80,6 @@ def test_a_task_without_a_trace_is_timed(monkeypatch):
     monkeypatch.setattr("geartrain.simulator.runs.backend.task_workload_if_traceable", lambda task: None)
     assert train("auto", UNEQUAL, steps=2).choice["Batch"] == "192 and 64 samples"
     assert train("auto", SLOW, steps=2).chosen == "single"
-
-
-@pytest.mark.parametrize(
-    ("seconds", "latency", "steps", "standby_steps"),
-    [(20.0, 0.0, 10_000, range(1)), (1.1, 2.0, 10_000, range(100, 1000)), (1.1, 2.0, 100, [100])],
-)
-def test_the_first_measurement_leaves_no_elastic_node_out_for_long(seconds, latency, steps, standby_steps):
-    task = make_task()
-    request = SimpleNamespace(
-        run=gt.Run(task=task, engine="real", workers=1, batch=64),
-        task=task,
-        options=SimpleNamespace(given_steps=None, steps=steps),
-        elastic=object(),
-        workload=None,
-        compute_model=None,
-    )
-    hardware = Hardware(
-        nodes=(0, 1),
-        node_names=("desk", "laptop"),
-        step_times=(1.0, seconds),
-        samples=32,
-        memory=2**32,
-        has_gpus=False,
-        links=(MeasuredLink(latency, 1e9),) * 2,
-        is_elastic=True,
-        own_rank=1,
-    )
-    chooser = auto_choice._Chooser(gt.Auto(exact=True), request)
-    job = chooser._job_on(hardware)
-    choice = chooser._with_standby_nodes(job, choose(job), hardware)
-    assert choice.standby_steps in standby_steps
-    assert choice.forecast.single_machine == "desk"
 
 
 def test_ddp_hints_once_in_train_and_never_in_compare():

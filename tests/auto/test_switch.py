@@ -202,8 +202,9 @@ def test_the_others_complete_a_change_in_which_a_node_fails(server, phase):
         return getattr(Surviving, phase)(self, *arguments)
 
     nodes = []
+    survivors = [start_node(server, nodes, Surviving, min_nodes=3) for _ in range(2)]
     failing = start_node(server, [], type("Failing", (Surviving,), {phase: crash}), min_nodes=3)
-    for future in [start_node(server, nodes, Surviving, min_nodes=3) for _ in range(2)]:
+    for future in survivors:
         assert [change.step for change in future.result(PATIENCE).changes] == list(SCRIPT)
     assert isinstance(failing.exception(PATIENCE), Crash)
     assert {event.kind for event in server.record.events} == {"joined", "left"}  # no replica has differed
@@ -220,7 +221,7 @@ def test_a_node_that_arrives_during_a_change_gets_the_new_exchange(server, arriv
             if self._state.step == arrival:
                 is_changing.set()
                 deadline = time.monotonic() + PATIENCE
-                while not self._ctx.elastic._protocol._waiting_nodes(server.record) and time.monotonic() < deadline:
+                while not server.waiting_nodes() and time.monotonic() < deadline:
                     time.sleep(0.01)
             return super()._commit(exchange)
 

@@ -1,32 +1,39 @@
 """`train(join=...)` against a real server."""
 
 import pytest
+import torch
 
 import geartrain as gt
-from geartrain.common.errors import ConfigurationError, NodeRefusedError
+from geartrain.common.errors import ConfigurationError
+from geartrain.elastic import coordinator
 
 pytestmark = pytest.mark.extended
 
-
-def read_files(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+OPTIONS = {"strategy": "ddp", "workers": 1, "batch": 8, "evaluate": False, "progress": False, "resume": True}
 
 
-def test_a_job_refuses_other_checkpoints_untouched_and_saves_no_secret(job_server, tmp_path, monkeypatch):
-    options = {"strategy": "ddp", "workers": 1, "batch": 8, "evaluate": False, "progress": False, "resume": True}
-    gt.train("digits", steps=2, out=tmp_path / "old", **options)
-    old_files = read_files(tmp_path / "old")
-
+def test_a_server_takes_one_job_after_the_other_and_no_secret_is_saved(job_server, tmp_path, monkeypatch):
+    gt.train("digits", steps=2, out=tmp_path / "old", **OPTIONS)
     monkeypatch.setenv("GEARTRAIN_JOIN", job_server.invite.encode())
-    gt.train("digits", steps=4, out=tmp_path / "node", **options)
-    for content in read_files(tmp_path / "node").values():
-        assert job_server.invite.encode().encode() not in content
+    monkeypatch.setenv("GEARTRAIN_MAIN", "1")
+    gt.train("digits", steps=4, out=tmp_path / "node", **OPTIONS)
+    for path in (tmp_path / "node").rglob("*"):
+        assert path.is_dir() or job_server.invite.encode().encode() not in path.read_bytes()
+    assert gt.train("digits", steps=4, out=tmp_path / "old", **OPTIONS).resumed_from == 2
+    assert gt.train("digits", steps=6, out=tmp_path / "node", lr_scale=0.5, **OPTIONS).resumed_from == 4
 
-    with pytest.raises(NodeRefusedError, match="lineage"):
-        gt.train("digits", steps=4, out=tmp_path / "old", **options)
-    with pytest.raises(ConfigurationError, match="overwrite"):
-        gt.train("digits", steps=4, out=tmp_path / "old", workers=1, overwrite=True)
-    assert read_files(tmp_path / "old") == old_files
-    with pytest.raises(NodeRefusedError, match="ended"):
-        gt.train("digits", steps=4, out=tmp_path / "late", **options)
-    assert gt.train("digits", steps=6, out=tmp_path / "node", **options).resumed_from == 4
+
+def test_without_its_server_the_main_node_trains_the_same_model_alone(job_server, tmp_path, monkeypatch):
+    monkeypatch.setattr(coordinator, "QUIET_SECONDS", 0.0)
+    job_server.stop()
+    alone = gt.train("digits", steps=4, out=tmp_path / "main", join=job_server.invite_path, main=True, **OPTIONS)
+    plain = gt.train("digits", steps=4, out=tmp_path / "plain", **OPTIONS)
+    torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict())
+
+
+def test_a_main_node_needs_an_invite_and_a_valid_variable(job_server, monkeypatch):
+    with pytest.raises(ConfigurationError, match="join"):
+        gt.train("digits", steps=1, main=True)
+    monkeypatch.setenv("GEARTRAIN_MAIN", "yes")
+    with pytest.raises(ConfigurationError, match="GEARTRAIN_MAIN"):
+        gt.train("digits", steps=1, join=job_server.invite_path)

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from geartrain.attach.learning_rates import LearningRateLog
-from geartrain.common.job_record import JobRecord, JobSpec, Member, Report, State
+from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.elastic import replica_summary
 from geartrain.elastic.review import repair_drift
 from geartrain.elastic.rules import review_round
@@ -18,7 +18,7 @@ WEIGHTS, NOISE = torch.randn(2, 5000, generator=torch.Generator().manual_seed(0)
 def job_of(names):
     members = tuple(Member(id=name, name=name) for name in names)
     spec = JobSpec(strategy="ddp")
-    return JobRecord(job_id="j", spec=spec, round_id="r", origin="s", state=State(id="s"), members=members)
+    return JobRecord(main_id=members[0].id, spec=spec, round_id="r", state_id="s", members=members)
 
 
 def report_of(weights, round_id="r"):
@@ -35,14 +35,13 @@ def events_of(record):
     [
         ([0, 2e-7], []),
         ([0, 1e-3], ["b repaired"]),
-        ([1e-3, 0, 0], ["a repaired"]),
+        ([1e-3, 0, 0], ["b repaired", "c repaired"]),
         ([0, 0.1], ["b evicted"]),
-        ([0.1, 0, 1e-3], ["a evicted"]),
         ([0.1, 0, 0, 0.1], ["b evicted", "c evicted"]),
-        ([math.nan, 0], ["a evicted"]),
+        ([0, math.nan], ["b evicted"]),
     ],
 )
-def test_the_majority_decides_and_seniority_breaks_ties(distances, expected):
+def test_the_main_nodes_weights_are_the_reference(distances, expected):
     reports = {name: report_of(WEIGHTS + distance * NOISE) for name, distance in zip("abcd", distances, strict=False)}
     record, is_accepted = review_round(job_of(reports), reports, 0.0)
     assert is_accepted == (not record.events)
@@ -78,12 +77,33 @@ def test_nodes_may_have_different_numbers_of_workers_and_each_worker_counts(is_f
 def test_three_failures_in_a_row_evict_and_only_a_finite_update_ends_the_row(norms, remains):
     record = job_of("ab")
     for norm in norms:
-        record, is_accepted = review_round(record, {"a": Report(update_norm=norm), "b": Report(update_norm=1.0)}, 0.0)
+        record, is_accepted = review_round(record, {"a": Report(update_norm=1.0), "b": Report(update_norm=norm)}, 0.0)
         assert is_accepted == (norm in (None, 1.0))
         if not is_accepted:
-            record, is_accepted = review_round(record, {"a": Report(), "b": Report(update_norm=1.0)}, 0.0)
+            record, is_accepted = review_round(record, {"a": Report(update_norm=1.0), "b": Report()}, 0.0)
             assert is_accepted
-    assert (record.member("a") is not None) == remains
+    assert (record.member("b") is not None) == remains
+
+
+@pytest.mark.parametrize(
+    ("norms", "recent_norm", "rejected"),
+    [
+        ([1, 101], 1, "b"),
+        ([101, 1], 1, "a"),
+        ([1, 1e6, 1e6], 1, "bc"),
+        ([1, 99], 1, ""),
+        ([1, 101], 2, ""),  # its data may always give larger updates
+        ([1e6, 1e6], 1, ""),  # a spike of the whole training
+        ([1e6], 1, ""),
+        ([1e6, None], 1, ""),
+        ([1e6, 0], 1, ""),
+        ([1, 1e6], 0, ""),
+    ],
+)
+def test_an_update_must_exceed_both_the_others_and_the_recent_ones_to_be_rejected(norms, recent_norm, rejected):
+    reports = {name: Report(update_norm=norm) for name, norm in zip("abc", norms, strict=False)}
+    record, is_accepted = review_round(job_of(reports), reports, 0.0, recent_norm)
+    assert (events_of(record), is_accepted) == ([f"{name} rejected" for name in rejected], not rejected)
 
 
 @pytest.mark.parametrize("first_step", [0, 333, 499])

@@ -12,7 +12,7 @@ import sys
 import textwrap
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import pytest
@@ -21,14 +21,17 @@ import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.redaction import redact_invites
+from geartrain.elastic import server as server_module
 from geartrain.elastic.client import Client
-from geartrain.elastic.credentials import SERVER_NAME, create_credentials
-from geartrain.elastic.invite import InviteRejectedError, connect, split_address
+from geartrain.elastic.credentials import create_credentials
+from geartrain.elastic.invite import SERVER_NAME, InviteRejectedError, connect, split_address
 from geartrain.elastic.state_transfer import receive_state
 from geartrain.trainer.run.config import TrainConfig
+from tests.elastic.test_client import heard, join, start_transfer, wait_until
+from tests.job_server import start_server
 
 CREDENTIALS = create_credentials()
-INVITE = gt.Invite(("127.0.0.1:1",), "job", CREDENTIALS.certificate, CREDENTIALS.token, server_name=SERVER_NAME)
+INVITE = gt.Invite("127.0.0.1:1", CREDENTIALS.certificate, "user", CREDENTIALS.token)
 LINE = INVITE.encode()
 MISTYPED = {
     "without its prefix": LINE.partition(":")[2],
@@ -60,7 +63,7 @@ def read_until_closed(connection):
 
 def talk_to_server(invite, request, *, use_tls=True):
     """Send bytes as a client that is not ours, and return the reply. The server must then close the connection."""
-    with socket.create_connection(split_address(invite.servers[0]), timeout=60) as plain:
+    with socket.create_connection(split_address(invite.address), timeout=60) as plain:
         greeting = plain.recv(4096)
         assert not reveals_token(greeting, invite)
         connection = plain
@@ -71,7 +74,8 @@ def talk_to_server(invite, request, *, use_tls=True):
             return read_until_closed(connection)
 
 
-def login(**credentials):
+def login(user=None, password=None):
+    credentials = {"user": user, "pass": password}
     return f"CONNECT {json.dumps(credentials)}\r\n".encode()
 
 
@@ -93,17 +97,39 @@ def test_nothing_is_readable_or_writable_without_the_invite(job_server):
         finally:
             await node.abort()
 
-    for greeting in (b"", login(), login(auth_token=""), login(auth_token=invite.token[:-1]), login(user="$SYS")):
+    for greeting in (b"", login(), login(invite.user, ""), login(invite.user, invite.token[:-1]), login("$SYS")):
         assert asyncio.run(count_accepted(greeting + attack, use_tls=True)) == (0, 0)
-    invited = login(auth_token=invite.token) + attack
+    invited = login(invite.user, invite.token) + attack
     assert asyncio.run(count_accepted(invited, use_tls=False)) == (0, 0)
     assert asyncio.run(count_accepted(invited, use_tls=True)) == (1, 1)
     assert not reveals_token(job_server.log_path.read_bytes(), invite)
 
 
+GUEST = """users: [
+    {{ user: "{user}", password: "{token}" }}
+    {{ user: guest, password: guest, permissions: {{ publish: ["geartrain.guest.node.>", "geartrain.guest.chunks.>"] }} }}
+]"""
+
+
+@pytest.mark.extended
+def test_permissions_can_keep_a_user_from_speaking_as_the_main_node(tmp_path, monkeypatch):
+    config = server_module._CONFIG.replace('user: "{user}", password: "{token}"', GUEST)
+    monkeypatch.setattr(server_module, "_CONFIG", config)
+    with start_server(tmp_path) as server, ExitStack() as stack:
+        guest = replace(server.invite, user="guest", token="guest")
+        (main,) = join(stack, server.invite, "a")
+        (node,) = join(stack, guest, "b", role="node")
+        impostor = stack.enter_context(closing(Client(guest, "c", "main")))
+        for client in (impostor, main, node):
+            client.set_heartbeat(lambda: b"alive")
+        assert start_transfer(main, node, 100_000)()
+        wait_until(lambda: heard(main, "node") and heard(node) and b"Publish Violation" in server.log_path.read_bytes())
+        assert set(heard(node)) == {"a"}
+
+
 @pytest.mark.extended
 def test_server_rejects_oversized_messages(job_server):
-    request = login(auth_token=job_server.invite.token) + b"PUB weights 2000000\r\n"
+    request = login(job_server.invite.user, job_server.invite.token) + b"PUB weights 2000000\r\n"
     assert b"Maximum Payload" in talk_to_server(job_server.invite, request)
 
 
@@ -128,7 +154,7 @@ def test_impostor_does_not_get_the_token(tmp_path, monkeypatch, offers_tls):
 
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
         received = pool.submit(pose_as_server)
-        invite = replace(INVITE, servers=(f"127.0.0.1:{listener.getsockname()[1]}",))
+        invite = replace(INVITE, address=f"127.0.0.1:{listener.getsockname()[1]}")
         with pytest.raises(InviteRejectedError):
             asyncio.run(connect(invite, name="node"))
         assert received.result() == b""
@@ -140,7 +166,8 @@ def test_pickled_state_is_not_loaded(job_server, tmp_path):
         def __reduce__(self):
             return os.mkdir, (str(tmp_path / "created"),)
 
-    with closing(Client(job_server.invite, "a")) as sender, closing(Client(job_server.invite, "b")) as receiver:
+    with ExitStack() as stack:
+        sender, receiver = join(stack, job_server.invite)
         sender.channel("state", ["a", "b"]).send(1, 0, pickle.dumps(Payload()))
         with pytest.raises(RuntimeError, match="invalid state"):
             receive_state(receiver.channel("state", ["a", "b"]), 0, [])
@@ -184,16 +211,15 @@ def test_names_and_checksums_are_not_redacted():
 def test_run_does_not_reveal_its_invite(job_server, workdir):
     pytest.importorskip("wandb")
     command = [sys.executable, "-m", "geartrain", "train", "--task", "digits", "--steps", "4", "--out", "run"]
-    command += ["--join", job_server.invite.encode(), "--log-to", "wandb:test", "--verbose", "--json"]
+    command += ["--join", job_server.invite.encode(), "--main", "--log-to", "wandb:test", "--verbose", "--json"]
     environment = {**os.environ, "WANDB_MODE": "offline", "WANDB_DIR": str(workdir), "WANDB_CACHE_DIR": str(workdir)}
     environment["GEARTRAIN_JOIN"] = job_server.invite.encode()
     done = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     gt.write_report(["run"], "page.html")
     status = gt.status(job_server.invite_path)
-    assert (status.state, status.step) == ("finished", 4)
 
-    files = [path for path in [*workdir.rglob("*"), *job_server.store_path.rglob("*")] if path.is_file()]
+    files = [path for path in workdir.rglob("*") if path.is_file()]
     assert {"run.toml", "run.json", "page.html"} <= {path.name for path in files}
     assert {".wandb", ".distcp"} <= {path.suffix for path in files}
     assert [path for path in [*files, job_server.log_path] if reveals_token(path.read_bytes(), job_server.invite)] == []

@@ -22,12 +22,12 @@ from tests.job_server import require_nats_server, start_server
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None; from geartrain.cli.main import main; main()"
 
 
-async def increment(invite):
-    """Write to a key, and return how often that has been done."""
+async def relays(invite):
     connection = await connect(invite, name="test")
     try:
-        bucket = await connection.jetstream().create_key_value(bucket="test")
-        return await bucket.put("key", b"value")
+        subscription = await connection.subscribe("test")
+        await connection.publish("test", b"value")
+        return (await subscription.next_msg(60)).data == b"value"
     finally:
         await connection.abort()
 
@@ -101,8 +101,8 @@ def test_invite_of_another_server_is_not_overwritten(install_program, tmp_path):
 @pytest.mark.extended
 def test_server_opens_one_port_and_its_files_are_private(job_server):
     sockets = psutil.Process(job_server.pid).net_connections()
-    assert [tuple(item.laddr) for item in sockets] == [split_address(job_server.invite.servers[0])]
-    for path in (job_server.invite_path, job_server.store_path.parent):
+    assert [tuple(item.laddr) for item in sockets] == [split_address(job_server.invite.address)]
+    for path in (job_server.invite_path, job_server.log_path.parent):
         assert path.stat().st_mode & 0o077 == 0
 
 
@@ -110,19 +110,19 @@ def test_server_opens_one_port_and_its_files_are_private(job_server):
 def test_folder_is_served_only_once(job_server):
     with pytest.raises(ConfigurationError, match=str(os.getpid())):
         start_server(job_server.invite_path.parent)
-    assert asyncio.run(increment(job_server.invite)) == 1
+    assert asyncio.run(relays(job_server.invite))
 
 
 @pytest.mark.extended
-def test_crash_is_reported_and_a_restart_keeps_the_invite_and_the_store(job_server):
+def test_crash_is_reported_and_a_restart_keeps_the_invite(job_server):
     invite = job_server.invite
-    assert asyncio.run(increment(invite)) == 1
+    assert asyncio.run(relays(invite))
     os.kill(job_server.pid, signal.SIGKILL)
     with pytest.raises(RunError, match="signal 9"):
         job_server.wait()
     with start_server(job_server.invite_path.parent) as restarted:
         assert gt.Invite.load(restarted.invite_path) == invite
-        assert asyncio.run(increment(invite)) == 2
+        assert asyncio.run(relays(invite))
 
 
 @pytest.mark.extended

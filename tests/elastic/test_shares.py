@@ -6,7 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from geartrain.common.job_record import JobRecord, JobSpec, Member
 from geartrain.core.splits import share_ranges
+from geartrain.elastic.rules import assign_shares
 from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 SPEEDS = st.floats(0.01, 100)
@@ -46,8 +48,21 @@ def test_local_data_counts_by_size_and_not_by_speed():
 
 
 def test_shares_ignore_noise_and_follow_a_change():
-    assert divide(200, [Capacity(speed=102), Capacity(speed=98)], previous=[100, 100]) == [100, 100]
+    assert divide(200, [Capacity(speed=108), Capacity(speed=92)], previous=[100, 100]) == [100, 100]
     assert divide(200, [Capacity(speed=120), Capacity(speed=80)], previous=[100, 100]) == [120, 80]
+
+
+@given(st.integers(1, 100), st.lists(st.none() | SPEEDS, min_size=1, max_size=6), st.none() | st.integers(1, 50))
+def test_a_job_has_even_shares_unless_that_would_cost_a_node_or_a_sample(batch, speeds, max_share):
+    members = [Member(id=str(index), name="", speed=speed, max_share=max_share) for index, speed in enumerate(speeds)]
+    members[0] = members[0].replace(needs_share=True)
+    spec = JobSpec(strategy="ddp", batch=batch)
+    record = assign_shares(JobRecord(main_id="0", spec=spec, round_id="r", state_id="s", members=tuple(members)))
+    shares = [member.share for member in record.members]
+    assert list(itertools.chain(*shares)) == list(range(min(batch, len(speeds) * (max_share or batch))))
+    assert shares[0]
+    if batch % 2 == 0 and batch >= 2 * len(speeds) and max_share is None:
+        assert all(len(share) % 2 == 0 for share in shares)
 
 
 def test_meter_ignores_the_warm_up_and_one_pause():

@@ -13,9 +13,10 @@ import pytest
 import geartrain as gt
 from geartrain.cli.commands import serve
 from geartrain.common.errors import RunError
-from geartrain.common.job_record import JobRecord, JobSpec, Member, State
+from geartrain.common.job_record import JobPhase, JobRecord, JobSpec, Member
 from geartrain.elastic import observer
 from geartrain.elastic.client import Client
+from geartrain.elastic.heartbeat import encode_heartbeat
 from geartrain.elastic.presence import Presence
 from geartrain.elastic.status import summarize_job
 
@@ -24,11 +25,11 @@ PC = Member(id="a", name="pc", device="RTX 4070", speed=60, start=0, stop=55)
 VM = Member(id="b", name="vm", device="L4", speed=50, start=55, stop=100)
 LAPTOP = Member(id="c", name="laptop", device="M3")
 RECORD = JobRecord(
-    job_id="job",
+    main_id="a",
+    phase=JobPhase.TRAINING,
     spec=JobSpec(name="chat", strategy="ddp", batch=100, steps=3000, steps_per_epoch=1000),
     round_id="round",
-    origin="origin",
-    state=State(id="state"),
+    state_id="state",
     step=1400,
     members=(PC, VM),
     loss=0.92,
@@ -38,13 +39,9 @@ RECORD = JobRecord(
 ).with_event("failed", LAPTOP, NOW - 120)
 
 
-def summarize(record=RECORD, alive=(PC, VM), min_nodes=1):
-    return summarize_job(record, {node.id: Presence(node=node) for node in alive}, min_nodes, NOW)
-
-
-def write_record(client, record):
-    while (entry := client.read()) is None or not client.compare_and_set(record.encode(), entry.revision):
-        client.wait(0.1)
+def summarize(record=RECORD, alive=(VM,), is_main_running=True):
+    presences = {node.id: Presence(node=node) for node in alive}
+    return summarize_job(record, presences, NOW, is_main_running=is_main_running)
 
 
 def test_speedup_is_at_most_what_the_nodes_compute_together():
@@ -69,11 +66,10 @@ def test_running_job():
     ("arguments", "job", "nodes"),
     [
         ({"record": None, "alive": [PC]}, "not started", ["joining"]),
-        ({"alive": []}, "stopped", ["disconnected"] * 3),
-        ({"alive": [LAPTOP.replace(id="d")]}, "waiting for nodes", ["disconnected", "disconnected", "joining"]),
-        ({"min_nodes": 3}, "waiting for nodes", ["paused", "paused", "disconnected"]),
+        ({"alive": [], "is_main_running": False}, "stopped", ["disconnected"] * 3),
+        ({"record": RECORD.replace(phase=JobPhase.WAITING)}, "waiting for nodes", ["paused", "paused", "disconnected"]),
         ({"record": RECORD.replace(failure="NaN"), "alive": []}, "failed", ["disconnected"] * 3),
-        ({"record": RECORD.replace(is_finished=True)}, "finished", ["finished", "finished", "disconnected"]),
+        ({"record": RECORD.replace(phase=JobPhase.FINISHED)}, "finished", ["finished", "finished", "disconnected"]),
     ],
 )
 def test_job_that_is_not_training_promises_no_progress(arguments, job, nodes):
@@ -85,6 +81,13 @@ def test_job_that_is_not_training_promises_no_progress(arguments, job, nodes):
 def test_node_without_a_share_stands_by():
     status = summarize(RECORD.replace(members=(PC, VM, LAPTOP)), alive=(PC, VM, LAPTOP))
     assert [node.state for node in status.nodes] == ["training", "training", "standby"]
+
+
+def test_node_that_holds_up_the_job_or_was_left_out_is_late():
+    awaited = RECORD.replace(waiting_for="vm")
+    left_out = RECORD.without(VM.id).with_event("late", VM, NOW).replace(standby={VM.id: "late"})
+    for record in (awaited, left_out):
+        assert [node.state for node in summarize(record).nodes] == ["training", "late", "disconnected"]
 
 
 def test_failed_node_is_listed_until_its_machine_joins_again():
@@ -100,18 +103,18 @@ def test_each_change_is_reported_once():
     before = summarize()
     assert before.changes_since(before) == []
     record = RECORD.with_event("joined", LAPTOP, NOW).with_event("failed", LAPTOP, NOW)
-    joined, failed, finished = summarize(record.replace(is_finished=True)).changes_since(before)
+    joined, failed, finished = summarize(record.replace(phase=JobPhase.FINISHED)).changes_since(before)
     assert str(record.events[1]) in joined
     assert str(record.events[2]) in failed
     assert str(record.step) in finished
-    assert len(summarize(alive=()).changes_since(before)) == 1  # no node is left to record the last failure
+    assert len(summarize(is_main_running=False).changes_since(before)) == 1
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_serve_prints_new_events_and_outlives_a_fault_in_reporting(is_resumed, monkeypatch, capsys):
     server = MagicMock(is_resumed=is_resumed)
     server.__enter__.return_value = server
-    server.invite.servers = ("host:1",)
+    server.invite.address = "host:1"
     record = RECORD.with_event("joined", VM, NOW)
     job_observer = MagicMock()
     job_observer.poll.side_effect = [None, summarize(), summarize(record), summarize(record), KeyError()]
@@ -151,9 +154,8 @@ def test_terminal_follows_the_job_through_a_restart_until_it_ends(job_server):
         while text not in shown:
             shown += os.read(screen, 4096)
 
-    with closing(Client(job_server.invite, PC.id)) as node:
-        node.set_heartbeat(Presence(node=PC).encode)
-        write_record(node, record)
+    with closing(Client(job_server.invite, PC.id, "main")) as node:
+        node.set_heartbeat(lambda: encode_heartbeat(PC.name, record))
         with subprocess.Popen(command, stdout=terminal, env=environment) as process:
             os.close(terminal)
             try:
@@ -161,10 +163,10 @@ def test_terminal_follows_the_job_through_a_restart_until_it_ends(job_server):
                 job_server.stop()
                 wait_for(b"Reconnecting")
                 job_server.start()
-                write_record(node, record.replace(is_finished=True))
+                record = record.replace(phase=JobPhase.FINISHED)
                 wait_for(b"finished")
                 assert process.wait() == 0
             finally:
                 process.kill()
                 os.close(screen)
-        assert set(node.heartbeats()) <= {PC.id}
+        assert not node.heartbeats("node")
