@@ -107,7 +107,8 @@ def test_nothing_is_readable_or_writable_without_the_invite(job_server):
 
 GUEST = """users: [
     {{ user: "{user}", password: "{token}" }}
-    {{ user: guest, password: guest, permissions: {{ publish: ["geartrain.guest.node.>", "geartrain.guest.chunks.>"] }} }}
+    {{ user: guest, password: guest,
+       permissions: {{ publish: ["geartrain.guest.node.>", "geartrain.guest.chunks.>"] }} }}
 ]"""
 
 
