@@ -367,7 +367,7 @@ class AdaptiveHooks(SwitchingHooks):
         exchange = exchange_for_lone_node(review, self.exchange, self._limits)
         reason = "one node trains alone"
         if exchange.effect == "local":
-            reason += ", and can take the same steps with fewer round trips to the server"
+            reason += ", and can take the same steps in fewer rounds"
         wait = review.round_seconds(self.exchange) / exchange.steps_per_period
         self._change(exchange, reason, review, step_seconds=review.compute + wait)
 

@@ -274,7 +274,7 @@ def propose(
 def exchange_for_lone_node(review: Review, current: Strategy, limits: AdaptationLimits) -> Strategy:
     """Return the exchange of an elastic job that has one node.
 
-    Each round costs a round trip to the server. A single replica can save most of them with local steps, which then are
+    Each round costs some bookkeeping. A single replica can save most of them with local steps, which then are
     those of `ddp`.
     """
     if review.num_replicas > 1 or limits.exact or not limits.allows_local_steps:

@@ -165,7 +165,7 @@ def _rebuild_memory_error(message: str, required_bytes: int, available_bytes: in
 
 
 class NodeRefusedError(ConfigurationError):
-    """Raised when an elastic job does not accept a node, because it trains something else or has ended."""
+    """Raised when an elastic job does not accept a node, such as one with another recipe or a second main node."""
 
 
 class RunError(GeartrainError):

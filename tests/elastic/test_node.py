@@ -13,7 +13,8 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain.common.errors import NodeRefusedError, RunError
-from geartrain.common.job_record import JobSpec
+from geartrain.common.job_record import JobSpec, Report
+from geartrain.common.torch_compat.compiler import is_any_thread_compiling
 from geartrain.core.elastic import ElasticLoop, RepeatStep
 from geartrain.elastic import rules, session, standby
 from geartrain.elastic.group import to_message
@@ -286,6 +287,34 @@ def test_the_errors_of_other_nodes_appear_on_the_main_node(server, caplog):
         "ImportError: no peft",
     ]
     assert "bad image" in caplog.text and "no peft" in caplog.text
+
+
+def test_the_main_node_saves_and_returns_the_positions_of_others_in_their_own_data(server, monkeypatch):
+    def introduce(loop, node):
+        return node if node.id == server.nodes[0].id else node.replace(data_id="laptop")
+
+    loaded = []
+    monkeypatch.setattr(ElasticLoop, "introduce", introduce)
+    monkeypatch.setattr(ElasticLoop, "report", lambda loop: Report(local_position=10 * (loop.step + 1)))
+    monkeypatch.setattr(ElasticLoop, "load_local_position", lambda loop, position: loaded.append(position))
+    first, second = start_pair(server, first_stop=3)
+    assert second.totals() == first.totals()
+    server.nodes.clear()
+    for node in [SummingNode(server, checkpoint=first.checkpoint, min_nodes=2), SummingNode(server)]:
+        assert node.totals() == [expected_total(STEPS)]
+    assert loaded == [30]
+
+
+@pytest.mark.extended
+def test_compiling_is_detected_and_running_compiled_code_is_not():
+    seen = []
+
+    def backend(graph, inputs):
+        seen.append(in_thread(is_any_thread_compiling).result(PATIENCE))
+        return lambda *arguments: seen.append(is_any_thread_compiling()) or graph(*arguments)
+
+    torch.compile(lambda x: x + 1, backend=backend)(torch.ones(1))
+    assert seen == [True, False]
 
 
 def test_values_are_gathered_and_final_buffers_averaged(server):
