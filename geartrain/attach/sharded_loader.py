@@ -29,6 +29,8 @@ class LoadedStep:
         index: The position of the step in its epoch, from 0.
         batches: The collated micro-batches.
         factors: For each, the factor of its gradients in a loop that averages the micro-batches' losses.
+        microbatches: For each, its samples and its fraction of the job's loss.
+        num_job_samples: The size of the whole step, on all workers.
         accumulated_fraction: Less than 1 if the epoch ends before the step has its usual number of global batches.
     """
 
@@ -37,6 +39,8 @@ class LoadedStep:
     ends_epoch: bool
     batches: list[Any]
     factors: list[float]
+    microbatches: list[Microbatch]
+    num_job_samples: int
     accumulated_fraction: float
 
 
@@ -197,6 +201,8 @@ class ShardedLoader:
                 ends_epoch=ends_epoch,
                 batches=batches,
                 factors=factors,
+                microbatches=microbatches,
+                num_job_samples=num_job_samples,
                 accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,
             )
             driver.end_iteration(ticket, ends_epoch=ends_epoch)

@@ -18,7 +18,7 @@ from geartrain.common.errors import StrategyError
 class JobSteps:
     """A loader with one item for each step of the job, since the number of micro-batches changes with the share.
 
-    The node that creates the job defines the global batch. On others, the loader's batch size limits the micro-batches.
+    The main node defines the global batch. On others, the loader's batch size limits the micro-batches.
     The library asks for the length before the strategy is attached, so the loader is empty until `connect`.
 
     Args:
@@ -39,23 +39,23 @@ class JobSteps:
         on_step: Callable[[LoadedStep], Any],
         *,
         local_data: bool,
-        coupled_loss: bool,
+        coupled_loss: bool | None,
     ) -> None:
         ctx = init()
         assert ctx.elastic is not None, "the script has joined a job"
         self._on_step = on_step
         self.on_job_end: Callable[[], None] = lambda: None
         self._local_data = local_data
+        self._coupled_loss = coupled_loss
         self._loader: ShardedLoader | None = None
         self.source = BatchSource(loader, 1)
         self.dataset = self.source.dataset
         own_size = self.source.batch_size
-        own_batch = own_size * (accumulation or 1) * ctx.num_workers
-        self.batch_size = own_batch
+        self.batch_size = own_size * (accumulation or 1) * ctx.num_workers
         job_size = own_size
         if not ctx.elastic.is_main:
             spec = ctx.elastic.wait_for_job()
-            self.batch_size = spec.batch or own_batch
+            self.batch_size = spec.batch or self.batch_size
             job_size = spec.loader_batch or own_size
 
         self._unit = 1
@@ -88,6 +88,7 @@ class JobSteps:
             unit=self._unit,
             max_share=self._max_share,
             local=self._local_data,
+            coupled_loss=self._coupled_loss,
         )
 
     def __len__(self) -> int:

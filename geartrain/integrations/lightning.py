@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
-from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, Timer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.call import _call_strategy_hook
+from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -24,12 +25,18 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
-from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
+from geartrain.integrations.lightning_logs import JobLogs
+from geartrain.integrations.loop_adapter import (
+    EMBEDDED_STATE_KEY,
+    STATE_FOLDER_SUFFIX,
+    TrainingLoopAdapter,
+    is_helper_node,
+)
 
 StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
 
 LEFT_JOB_CHECKPOINT = "left-job.ckpt"
-"""The file in the trainer's `default_root_dir` that a node saves when it has lost its job."""
+"""The file in the trainer's `default_root_dir` that the main node saves when its job is interrupted."""
 
 
 class GeartrainStrategy(DDPStrategy):
@@ -39,15 +46,17 @@ class GeartrainStrategy(DDPStrategy):
     accumulation, clipping, schedulers, callbacks and checkpoints are supported. If the strategy has state, it is saved
     in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`.
 
-    With `GEARTRAIN_JOIN`, it is one node of an elastic job, and takes a share of each step's samples. The node that
-    creates the job defines the global batch, including accumulation. Others' batch sizes limit their micro-batches.
-    Lightning then counts one batch per step, and `training_step` is called for each micro-batch.
+    With `GEARTRAIN_JOIN`, it is one node of an elastic job, and takes a share of each step's samples. The main node
+    defines the global batch, including accumulation, and the length. It alone validates, logs, saves, resumes and stops
+    early. The other nodes' batch sizes limit their micro-batches.
+    Lightning counts one batch per step, and `training_step` is called for each micro-batch.
 
     Args:
-        strategy: An attachable `Strategy`, or its string form.
+        strategy: See `geartrain.attach`.
         skip_unused: Like DDP's `find_unused_parameters`; see `geartrain.attach`.
         local_data: In an elastic job, each node has its own dataset, and counts by its size.
         coupled_loss: The loss compares the samples of a batch, as with in-batch negatives, so nodes take whole batches.
+            By default, such a loss raises in its first steps.
         process_group_backend, timeout, start_method: See Lightning's `DDPStrategy`.
 
     Raises:
@@ -59,11 +68,11 @@ class GeartrainStrategy(DDPStrategy):
 
     def __init__(
         self,
-        strategy: str | Strategy,
+        strategy: str | Strategy | None = None,
         *,
         skip_unused: bool = False,
         local_data: bool = False,
-        coupled_loss: bool = False,
+        coupled_loss: bool | None = None,
         process_group_backend: str | None = None,
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
@@ -77,7 +86,11 @@ class GeartrainStrategy(DDPStrategy):
         self._restore = ExitStack()
         self._job_steps: JobSteps | None = None  # while it trains in an elastic job
         self._loaded_step: LoadedStep | None = None
+        self._microbatch_index = 0
+        self._logs: JobLogs | None = None
         self._accumulation = 1
+        self._is_helper = False  # known once the processes have started
+        self._embedded_state: dict[str, Any] | None = None  # of the loaded checkpoint
 
     def configure_ddp(self) -> None:
         """Skip wrapping the model in DDP, because the geartrain strategy does all communication."""
@@ -98,7 +111,7 @@ class GeartrainStrategy(DDPStrategy):
         if self._job_steps is not None:
             self._connect(job, self._job_steps)
         if trainer.ckpt_path is not None:
-            self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path))
+            self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path), self._embedded_state)
         self._loop.set_progress(trainer.global_step // len(self.optimizers), total_steps)
 
     def block_backward_sync(self) -> AbstractContextManager[None]:
@@ -110,6 +123,8 @@ class GeartrainStrategy(DDPStrategy):
     ) -> Any:
         """Run the closure (forward and backward) before the optimizer step rather than inside it."""
         unread_losses = [closure()]
+        if self.lightning_module.automatic_optimization:
+            self._log_step()
 
         def get_loss() -> Any:
             # The first call stands for the run above. A strategy may call again to recompute the gradients.
@@ -124,10 +139,45 @@ class GeartrainStrategy(DDPStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         trainer = self.lightning_module.trainer
+        if is_helper_node():
+            self._leave_outputs_to_main_node()
         if trainer.state.fn == "fit" and script_node() is not None:
             self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
             self._accumulation = trainer.accumulate_grad_batches
             self._set_while_training(trainer, "accumulate_grad_batches", 1)
+            if self._is_helper:
+                self._follow_main_node()
+
+    @property
+    def is_global_zero(self) -> bool:
+        """Whether this is the first process, and in an elastic job, that of the main node."""
+        return super().is_global_zero and not self._is_helper
+
+    def _leave_outputs_to_main_node(self) -> None:
+        """This lasts beyond `fit`, so that a later `test` runs on the final model and writes nothing."""
+        trainer = self.lightning_module.trainer
+        self._is_helper = True
+        rank_zero_only.rank = self.global_rank + 1  # loggers work only on rank 0
+        trainer.callbacks = [
+            each for each in trainer.callbacks if not isinstance(each, Checkpoint | EarlyStopping | Timer)
+        ]
+        trainer._checkpoint_connector._select_ckpt_path = _no_checkpoint
+
+    def _follow_main_node(self) -> None:
+        trainer = self.lightning_module.trainer
+        node = script_node()
+        assert node is not None, "the script has joined a job"
+        settings = node.wait_for_job().settings
+        for owner, name in self._length_settings():
+            self._set_while_training(owner, name, settings.get(name, getattr(owner, name)))
+        self._set_while_training(trainer, "limit_val_batches", 0)
+        # `fit` has already selected its checkpoint, but the state comes from the main node.
+        self._set_while_training(trainer._checkpoint_connector, "resume_start", _no_checkpoint)
+
+    def _length_settings(self) -> list[tuple[object, str]]:
+        trainer = self.lightning_module.trainer
+        fit_loop = trainer.fit_loop
+        return [(fit_loop, "max_epochs"), (fit_loop.epoch_loop, "max_steps"), (trainer, "limit_train_batches")]
 
     def _set_while_training(self, owner: object, name: str, value: Any) -> None:
         self._restore.callback(setattr, owner, name, getattr(owner, name))
@@ -154,7 +204,7 @@ class GeartrainStrategy(DDPStrategy):
         self._set_while_training(self, "_job_steps", job_steps)
         self._set_while_training(self, "_loaded_step", None)
         for name in ("limit_train_batches", "val_check_interval"):  # an integer counts batches
-            if isinstance(getattr(trainer, name), int):
+            if isinstance(getattr(trainer, name), int) and not self._is_helper:
                 self._set_while_training(trainer, name, math.ceil(getattr(trainer, name) / self._accumulation))
         return job_steps
 
@@ -170,8 +220,12 @@ class GeartrainStrategy(DDPStrategy):
         iter(fit_loop._data_fetcher)
         job_steps.on_job_end = self._stop
         trainer = self.lightning_module.trainer
-        if isinstance(job.driver, ElasticStepDriver) and not trainer.barebones:
-            self._set_while_training(trainer, "callbacks", [_JobMetricsCallback(job.driver), *trainer.callbacks])
+        assert isinstance(job.driver, ElasticStepDriver), "only an elastic job has its own steps"
+        job.driver.settings.update({name: getattr(owner, name) for owner, name in self._length_settings()})
+        self._set_while_training(self, "_logs", JobLogs(job.driver, epoch_loop._results))
+        if self._is_helper:  # it has no validation loss, and gets the learning rate from the main node
+            configs = [config for config in trainer.lr_scheduler_configs if not config.reduce_on_plateau]
+            self._set_while_training(self, "lr_scheduler_configs", configs)
 
     def _stop(self) -> None:
         trainer = self.lightning_module.trainer
@@ -183,6 +237,7 @@ class GeartrainStrategy(DDPStrategy):
         """Move Lightning's counters to the job's position, and return the first micro-batch."""
         assert self._loop.job is not None, "the steps come from it"
         self._loaded_step = step
+        self._microbatch_index = 0
         fit_loop = self.lightning_module.trainer.fit_loop
         skipped_epochs = step.epoch - fit_loop.epoch_progress.current.processed
         batches = fit_loop.epoch_loop.batch_progress
@@ -200,6 +255,21 @@ class GeartrainStrategy(DDPStrategy):
         if self._loaded_step is not None and self._loaded_step.ends_epoch:
             self.lightning_module.trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
 
+    def training_step(self, *args: Any, **options: Any) -> Any:
+        """Run the module's `training_step`. In an elastic job, what it logs is combined over the whole batch."""
+        step = self._loaded_step
+        if self._logs is None or step is None:
+            return super().training_step(*args, **options)
+        with self._logs.collecting(step.microbatches[self._microbatch_index].weight):
+            output = super().training_step(*args, **options)
+        if not self.lightning_module.automatic_optimization:
+            self._log_step()
+        return output
+
+    def _log_step(self) -> None:
+        if self._logs is not None and self._loaded_step is not None:
+            self._logs.log_step(self._loaded_step.num_job_samples)
+
     def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **options: Any) -> Any:
         """Run backward. In an elastic job, then run forward and backward for the step's other micro-batches."""
         job = self._loop.job
@@ -208,6 +278,7 @@ class GeartrainStrategy(DDPStrategy):
             return super().backward(closure_loss, optimizer, *args, **options)
         mean_loss: Any = 0
         for index, batch in enumerate(step.batches):
+            self._microbatch_index = index
             loss = closure_loss if index == 0 else self._microbatch_loss(batch, step.index)
             loss = loss * step.factors[index] / len(step.batches)
             mean_loss = mean_loss + loss.detach()
@@ -224,7 +295,6 @@ class GeartrainStrategy(DDPStrategy):
         trainer = module.trainer
         batch = self.precision_plugin.convert_input(batch)
         batch = self.batch_to_device(module._on_before_batch_transfer(batch))
-        trainer._logger_connector.on_batch_start(batch)  # logged means are weighted by its size
         arguments = trainer.fit_loop.epoch_loop._build_kwargs({}, batch, batch_index)
         output = _call_strategy_hook(trainer, "training_step", *arguments.values())
         return output["loss"] if isinstance(output, Mapping) else output
@@ -238,9 +308,9 @@ class GeartrainStrategy(DDPStrategy):
             self._finish()
 
     def _finish(self) -> None:
-        """Detach the strategy. A node that has left its job, or does so in the last rounds, saves a checkpoint."""
+        """Detach the strategy. A main node that has left its job, or does so in the last rounds, saves a checkpoint."""
         job = self._loop.job
-        if job is not None and isinstance(job.driver, ElasticStepDriver):
+        if job is not None and isinstance(job.driver, ElasticStepDriver) and not self._is_helper:
             trainer = self.lightning_module.trainer
             path = Path(trainer.default_root_dir, LEFT_JOB_CHECKPOINT)
             job.driver.save_after_leaving = lambda: trainer.save_checkpoint(path)
@@ -281,13 +351,24 @@ class GeartrainStrategy(DDPStrategy):
         return state
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        super().save_checkpoint(checkpoint, filepath, storage_options)
-        if "optimizer_states" in checkpoint:  # skip weights-only checkpoints
+        if self._is_helper:
+            return
+        if "optimizer_states" not in checkpoint:  # it has only the weights
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+        elif (embedded := self._loop.embedded_state()) is not None:
+            super().save_checkpoint({**checkpoint, EMBEDDED_STATE_KEY: embedded}, filepath, storage_options)
+        else:
+            super().save_checkpoint(checkpoint, filepath, storage_options)
             self._loop.save_strategy_state(_strategy_state_folder(filepath))
+
+    def load_checkpoint(self, *args: Any, **options: Any) -> dict[str, Any]:
+        checkpoint: dict[str, Any] = super().load_checkpoint(*args, **options)
+        self._embedded_state = checkpoint.get(EMBEDDED_STATE_KEY)
+        return checkpoint
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
-        if self.local_rank == 0:
+        if self.local_rank == 0 and not self._is_helper:
             folder = _strategy_state_folder(filepath)
             with suppress(OSError):  # nodes that share a file system delete the same folder
                 remove_written_files(folder.parent, folder.name)
@@ -311,7 +392,7 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
 
     def __init__(
         self,
-        strategy: str | Strategy,
+        strategy: str | Strategy | None = None,
         *,
         skip_unused: bool = False,
         process_group_backend: str | None = None,
@@ -382,17 +463,6 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         return remainder
 
 
-class _JobMetricsCallback(Callback):
-    """Shows the metrics of a whole elastic job in the progress bar and the loggers."""
-
-    def __init__(self, driver: ElasticStepDriver) -> None:
-        self._driver = driver
-
-    def on_train_batch_end(self, trainer: Any, module: Any, *args: Any, **options: Any) -> None:
-        for name, value in self._driver.job_metrics().items():
-            module.log(f"job/{name}", float(value), prog_bar=True)
-
-
 class _BackwardSyncControl:
     """Implements Fabric's `no_backward_sync` by tracking whether gradients are being accumulated."""
 
@@ -406,6 +476,10 @@ class _BackwardSyncControl:
             yield
         finally:
             self.accumulating = previous
+
+
+def _no_checkpoint(*args: Any, **options: Any) -> None:
+    """Stands in for the methods with which Lightning finds and reads a checkpoint."""
 
 
 def _is_trained_by(module: nn.Module, optimizer: Optimizer) -> bool:

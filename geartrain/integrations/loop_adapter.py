@@ -14,34 +14,43 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.attach.attach import attach
+from geartrain.attach.attach import attach, resolve_strategy
 from geartrain.attach.elastic_driver import ElasticStepDriver
+from geartrain.attach.init import script_node
 from geartrain.attach.job import PROGRESS_KEY, AttachedJob
 from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import StrategyError
+from geartrain.common.torch_compat import tree_leaves
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.strategy_state import StrategyStateStore
-from geartrain.trainer.run import arguments
 
 STATE_FOLDER_SUFFIX = ".geartrain"
 """Suffix of the folder, next to or inside a library's checkpoint, that holds the strategy's state."""
+
+EMBEDDED_STATE_KEY = "geartrain"
+"""The entry of a library's checkpoint that holds `TrainingLoopAdapter.embedded_state`."""
+
+
+def is_helper_node() -> bool:
+    """Return whether this script is a node of an elastic job other than the main one, and so writes no outputs."""
+    node = script_node()
+    return node is not None and not node.is_main
 
 
 class TrainingLoopAdapter:
     """Attaches a strategy to a third-party training loop, and saves and restores its state.
 
     Args:
-        strategy: A `Strategy` or a string such as "diloco:period=50".
-        skip_unused: See `geartrain.attach`.
+        strategy, skip_unused: See `geartrain.attach`.
 
     Attributes:
         strategy: The parsed strategy.
         job: The result of `attach` while the strategy is attached, otherwise None.
     """
 
-    def __init__(self, strategy: str | Strategy, *, skip_unused: bool = False) -> None:
-        self.strategy = arguments.resolve_strategy(strategy)
+    def __init__(self, strategy: str | Strategy | None, *, skip_unused: bool = False) -> None:
+        self.strategy = resolve_strategy(strategy)
         if self.strategy.requirements.dynamic_batch_size and self.strategy.requirements.attachable:
             raise StrategyError(
                 f"{self.strategy} lets a slow worker skip steps, but this library logs, evaluates and saves at fixed "
@@ -169,6 +178,20 @@ class TrainingLoopAdapter:
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
 
+    def embedded_state(self) -> dict[str, Any] | None:
+        """Return the state of an elastic job if it is small and equal on all workers. Call on all at the same point.
+
+        It then goes into a file of the library, which so writes the same files as it would alone. If the result is
+        None, call `save_strategy_state`.
+        """
+        if self.job is None or self._ctx.elastic is None or self._replicas_can_differ:
+            return None
+        hooks = self.job.state_dict()
+        progress = hooks.pop(PROGRESS_KEY)
+        if any(isinstance(leaf, Tensor) for leaf in tree_leaves(hooks)):
+            return None
+        return {"strategy": str(self.strategy), "hooks": hooks, PROGRESS_KEY: progress}
+
     def save_strategy_state(self, folder: Path) -> None:
         """Save each worker's strategy state in `folder`. Call on all workers at the same point.
 
@@ -195,17 +218,25 @@ class TrainingLoopAdapter:
             finally:
                 self._swap_local_and_synchronized_weights()
 
-    def load_strategy_state(self, folder: Path) -> None:
+    def load_strategy_state(self, folder: Path, embedded: dict[str, Any] | None = None) -> None:
         """Restore the state written by `save_strategy_state`, resharding it if the number of workers has changed.
 
         Call on all workers at the same point, after the library has restored the model and optimizer.
+
+        Args:
+            embedded: The `embedded_state` in the library's checkpoint, if it has one. It replaces the folder.
 
         Raises:
             StrategyError: If the state is incomplete, damaged, or from another strategy or checkpoint.
         """
         if self.job is None:
             return
-        state = StrategyStateStore(folder, self._ctx, self.strategy, self._model).read()
+        if embedded is None:
+            state = StrategyStateStore(folder, self._ctx, self.strategy, self._model).read()
+        elif embedded["strategy"] == str(self.strategy) and self._ctx.elastic is not None:
+            state = embedded
+        else:  # the weights and the optimizer are complete, so any strategy can continue from them
+            state = {**embedded, "hooks": {}}
         if state is None:
             if self._step_hooks.state_dict():
                 warnings.warn(

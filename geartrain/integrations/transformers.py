@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,9 +17,18 @@ from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
+from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
-from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
+from geartrain.integrations.loop_adapter import (
+    EMBEDDED_STATE_KEY,
+    STATE_FOLDER_SUFFIX,
+    TrainingLoopAdapter,
+    is_helper_node,
+)
+
+_SCHEDULE_ARGUMENTS = ("num_train_epochs", "learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps")
+"""The `TrainingArguments` that other nodes take from the main node, besides the batch size and `max_steps`."""
 
 
 class GeartrainTrainer(Trainer):
@@ -28,15 +38,16 @@ class GeartrainTrainer(Trainer):
     Trainer subclass, list it first among the bases. If the strategy has state, checkpoints contain a `.geartrain`
     folder.
 
-    With `GEARTRAIN_JOIN`, it is one node of an elastic job, and takes a share of each step's samples. The node that
-    creates the job defines the global batch, including accumulation. Others' batch sizes limit their micro-batches.
+    With `GEARTRAIN_JOIN`, it is one node of an elastic job, and takes a share of each step's samples. The main node
+    defines the global batch, including accumulation, and the length and schedule. It alone evaluates, logs, saves,
+    resumes and stops early. The other nodes' batch sizes limit their micro-batches.
 
     Args:
-        strategy: An attachable `Strategy`, or its string form. Other arguments are passed to `Trainer`.
+        strategy: See `geartrain.attach`. Other arguments are passed to `Trainer`.
         skip_unused: Like `ddp_find_unused_parameters`; see `geartrain.attach`.
         local_data: In an elastic job, each node has its own dataset, and counts by its size. Requires `max_steps`.
         coupled_loss: The loss compares the samples of a batch, as with in-batch negatives, so nodes take whole batches.
-            The default is True for sentence-transformers.
+            The default is True for sentence-transformers. Otherwise, such a loss raises in its first steps.
 
     Raises:
         StrategyError: For a non-attachable strategy, FSDP, DeepSpeed or `auto_find_batch_size`.
@@ -51,14 +62,15 @@ class GeartrainTrainer(Trainer):
     def __init__(
         self,
         *args: Any,
-        strategy: str | Strategy,
+        strategy: str | Strategy | None = None,
         skip_unused: bool = False,
         local_data: bool = False,
         coupled_loss: bool | None = None,
         **options: Any,
     ) -> None:
-        if coupled_loss is None:
-            coupled_loss = any(base.__module__.startswith("sentence_transformers.") for base in type(self).__mro__)
+        libraries = {base.__module__.partition(".")[0] for base in type(self).__mro__}
+        if coupled_loss is None and "sentence_transformers" in libraries:
+            coupled_loss = True
         self._local_data = local_data
         self._coupled_loss = coupled_loss
         self._job_steps: JobSteps | None = None  # while it trains in an elastic job
@@ -69,6 +81,7 @@ class GeartrainTrainer(Trainer):
         self._loss_factor = 1.0
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._checkpoint: str | None = None
+        self._embedded_state: dict[str, Any] | None = None  # of that checkpoint
         super().__init__(*args, **options)
         conflicting_features = {
             "FSDP": self.is_fsdp_enabled,
@@ -82,12 +95,14 @@ class GeartrainTrainer(Trainer):
                     "TrainingArguments, or use a Trainer without a strategy"
                 )
 
-    def train(self, *args: Any, **options: Any) -> Any:
+    def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **options: Any) -> Any:
         """Run `Trainer.train`. Afterwards all workers have the same model."""
         self._checkpoint = None
+        if is_helper_node():  # it gets the state from the main node
+            resume_from_checkpoint = None
         with ExitStack() as self._restore:
             self._restore.callback(self._loop.abort)
-            output = super().train(*args, **options)
+            output = super().train(resume_from_checkpoint, *args, **options)
             self._loop.detach_strategy()
             if self._elastic_driver is not None and self._elastic_driver.job_losses:
                 output = output._replace(training_loss=output.metrics["train_loss"])
@@ -102,6 +117,7 @@ class GeartrainTrainer(Trainer):
         self._loaded_step = step
         self._move_to_step(job.step)
         if step is None:
+            self.control.should_epoch_stop = True
             if job.driver.has_ended:
                 self.control.should_training_stop = True
                 self.control.should_save = job.ctx.elastic is not None and job.ctx.elastic.has_left
@@ -132,9 +148,14 @@ class GeartrainTrainer(Trainer):
             self._loss_factor = factors[index]
             loss: Tensor = super().training_step(model, batch, num_items_in_batch)
             self._earlier_loss = self._earlier_loss + factors[index] * loss
-            if index > 0:
-                self.current_flos += float(self.floating_point_ops(batch))
+        flos = [float(self.floating_point_ops(batch)) for batch in step.batches]
+        self.current_flos += self._scale_to_job(sum(flos), step) - flos[0]  # the Trainer adds the first
         return self._earlier_loss
+
+    def _scale_to_job(self, amount: float, step: LoadedStep) -> float:
+        """Extrapolate from this node's samples to those of the whole step."""
+        own_samples = sum(len(microbatch.samples) for microbatch in step.microbatches)
+        return float(amount * step.num_job_samples / (own_samples * self.args.world_size))
 
     def _attach_strategy(self) -> AttachedJob:
         job = self._loop.attach_strategy(
@@ -149,8 +170,10 @@ class GeartrainTrainer(Trainer):
         if self._job_steps is not None:
             self._job_steps.connect(job)
             self._share_losses(job)
+            assert isinstance(job.driver, ElasticStepDriver), "only an elastic job has its own steps"
+            job.driver.settings.update({name: getattr(self.args, name) for name in _SCHEDULE_ARGUMENTS})
         if self._checkpoint is not None:
-            self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
+            self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX), self._embedded_state)
         self._loop.set_progress(self.state.global_step, self.state.max_steps)
         # Accelerate's wrapper keeps the `step` method for a gradient scaler, and the strategy may have replaced it.
         self.optimizer.__setstate__({})
@@ -185,9 +208,44 @@ class GeartrainTrainer(Trainer):
         self._set_while_training(
             self.args, gradient_accumulation_steps=1, ignore_data_skip=True, average_tokens_across_devices=False
         )
-        self.add_callback(_EpochCallback(self._loop))
+        # Before the script's callbacks, which may read the epoch.
+        self.callback_handler.callbacks.insert(0, _EpochCallback(self._loop))
         self._restore.callback(self.remove_callback, _EpochCallback)
+        if is_helper_node():
+            self._follow_main_node()
         return job_steps
+
+    def _follow_main_node(self) -> None:
+        node = script_node()
+        assert node is not None, "the script has joined a job"
+        spec = node.wait_for_job()
+        schedule = {name: spec.settings[name] for name in _SCHEDULE_ARGUMENTS if name in spec.settings}
+        self._set_while_training(
+            self.args, max_steps=spec.steps or self.args.max_steps, eval_on_start=False, **schedule
+        )
+        self.add_callback(_HelperCallback(self._loop))
+        self._restore.callback(self.remove_callback, _HelperCallback)
+
+    def set_initial_training_values(self, *args: Any, **options: Any) -> Any:
+        """Return the length of the training. On other nodes it has no end, since a restarted job repeats steps."""
+        num_epochs, steps_per_epoch, *others = super().set_initial_training_values(*args, **options)
+        if is_helper_node():
+            num_epochs = sys.maxsize
+            steps_per_epoch = sys.maxsize
+        return num_epochs, steps_per_epoch, *others
+
+    def is_world_process_zero(self) -> bool:
+        """Return whether this is the first process, and in an elastic job, that of the main node."""
+        return super().is_world_process_zero() and not is_helper_node()
+
+    def save_model(self, *args: Any, **options: Any) -> None:
+        """Save the model. In an elastic job, only the main node does."""
+        if not is_helper_node():
+            super().save_model(*args, **options)
+
+    def push_to_hub(self, *args: Any, **options: Any) -> Any:
+        """Upload the model. In an elastic job, only the main node does."""
+        return None if is_helper_node() else super().push_to_hub(*args, **options)
 
     def _share_losses(self, job: AttachedJob) -> None:
         """Report each step's loss before its last backward pass, in which `ddp` commits the round."""
@@ -202,10 +260,11 @@ class GeartrainTrainer(Trainer):
         self._set_while_training(self, _elastic_driver=job.driver, _num_logged_losses=0)
 
     def log(self, logs: dict[str, float], *args: Any, **options: Any) -> None:
-        """Log metrics. In an elastic job, use the loss of all nodes, and add their throughput and number."""
+        """Log metrics. In an elastic job, only the main node does, with the loss of all nodes."""
+        if is_helper_node():
+            return
         driver = self._elastic_driver
         if driver is not None and "loss" in logs:
-            logs.update(driver.job_metrics())
             if new_losses := driver.job_losses[self._num_logged_losses :]:
                 logs["loss"] = fmean(new_losses)
             self._num_logged_losses = len(driver.job_losses)
@@ -241,24 +300,48 @@ class GeartrainTrainer(Trainer):
         wrapped: nn.Module = super()._wrap_model(model, training, *args, **options)
         return wrapped
 
+    def _track_num_input_tokens(self, inputs: Any) -> None:
+        step = self._loaded_step
+        if step is None:
+            super()._track_num_input_tokens(inputs)
+            return
+        earlier = self.state.num_input_tokens_seen
+        for batch in step.batches:
+            super()._track_num_input_tokens(batch)
+        own = self.state.num_input_tokens_seen - earlier
+        self.state.num_input_tokens_seen = earlier + round(self._scale_to_job(own, step))
+
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:
         with self._loop.use_synchronized_model():
             super()._save_checkpoint(*args, **options)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        super()._save_optimizer_and_scheduler(output_dir)
-        self._loop.save_strategy_state(Path(output_dir, STATE_FOLDER_SUFFIX))
+        embedded = self._loop.embedded_state()
+        if embedded is None:
+            super()._save_optimizer_and_scheduler(output_dir)
+            self._loop.save_strategy_state(Path(output_dir, STATE_FOLDER_SUFFIX))
+            return
+
+        def add_state(optimizer: Any, state: dict[str, Any]) -> None:
+            state[EMBEDDED_STATE_KEY] = embedded  # an optimizer ignores unknown entries when it loads
+
+        with innermost_optimizer(self.optimizer).register_state_dict_post_hook(add_state):
+            super()._save_optimizer_and_scheduler(output_dir)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        super()._load_optimizer_and_scheduler(checkpoint)
+        def take_state(optimizer: Any, state: dict[str, Any]) -> None:
+            self._embedded_state = state.get(EMBEDDED_STATE_KEY)
+
         self._checkpoint = checkpoint
+        self._embedded_state = None
+        with innermost_optimizer(self.optimizer).register_load_state_dict_pre_hook(take_state):
+            super()._load_optimizer_and_scheduler(checkpoint)
 
     def _load_best_model(self) -> None:
         """Finish the strategy before loading the best model, so that in-flight updates cannot modify it."""
         job = self._loop.job
-        if job is not None and isinstance(job.driver, ElasticStepDriver):  # another node may have a better one
-            score = self.state.best_metric if self.args.greater_is_better else -self.state.best_metric
-            job.driver.best_checkpoint = (float(score), super()._load_best_model)
+        if job is not None and isinstance(job.driver, ElasticStepDriver):  # the other nodes get it too
+            job.driver.before_final_model = super()._load_best_model
             self._loop.detach_strategy()
         else:
             self._loop.detach_strategy()
@@ -275,3 +358,19 @@ class _EpochCallback(TrainerCallback):
         job = self._loop.job
         if job is not None and job.driver.plan.steps_per_epoch:
             state.epoch = job.step / job.driver.plan.steps_per_epoch
+
+
+class _HelperCallback(TrainerCallback):
+    """Overrules the other callbacks on a node that leaves evaluating, saving and stopping to the main node."""
+
+    def __init__(self, loop: TrainingLoopAdapter) -> None:
+        self._loop = loop
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
+        job = self._loop.job
+        control.should_log = False
+        control.should_evaluate = False
+        control.should_save = False
+        control.should_training_stop = job is not None and job.driver.has_ended
+
+    on_epoch_end = on_step_end
