@@ -185,6 +185,14 @@ BENCHMARKS = (
         timed=True,
         needs="nats-server",
     ),
+    Benchmark(
+        "elastic-own-loop",
+        "speed.own_loop:speedups",
+        1,
+        "a script on two nodes against the faster one alone",
+        timed=True,
+        needs="nats-server",
+    ),
     Benchmark("async-sharing", "speed.async_sharing:fraction_of_ideal", 1.5, "a straggler's cost", timed=True),
     Benchmark("chaos", "faults.chaos:recovery", 40, "100 random faults on three nodes", timed=True, needs=NAMESPACES),
     Benchmark(

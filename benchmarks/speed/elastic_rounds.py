@@ -30,7 +30,7 @@ WARM_UP_STEPS = 4
 TIMEOUT_SECONDS = 120
 
 
-def _train(invite: str, steps: int) -> tuple[float, float]:
+def _train(invite: str, steps: int, is_main: bool) -> tuple[float, float]:
     """Return the median seconds of a step on this node, and the mean CPU seconds."""
     times = []
     cpu_times = []
@@ -47,7 +47,7 @@ def _train(invite: str, steps: int) -> tuple[float, float]:
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
         after_step=after_step,
     )
-    gt.train(task, strategy="ddp", workers=1, batch=256, steps=WARM_UP_STEPS + steps, join=invite)
+    gt.train(task, strategy="ddp", workers=1, batch=256, steps=WARM_UP_STEPS + steps, join=invite, main=is_main)
     durations = [end - start for start, end in pairwise(times[-steps - 1 :])]
     return statistics.median(durations), (cpu_times[-1] - cpu_times[-steps - 1]) / steps
 
@@ -63,13 +63,13 @@ def _measure(num_nodes: int, steps: int) -> tuple[float, float]:
         start_server = partial(gt.serve, f"{ROUTER_ADDRESS}:0", folder, min_nodes=num_nodes)
         server = stack.enter_context(wan.call(ROUTER, start_server))
 
-        def run_node() -> None:
+        def run_node(index: int) -> None:
             wan.enter("nodes")
             logging.getLogger("geartrain").setLevel(logging.ERROR)
-            results.put(_train(str(server.invite_path), steps))
+            results.put(_train(str(server.invite_path), steps, is_main=index == 0))
 
-        for _ in range(num_nodes):
-            process = context.Process(target=run_node)
+        for index in range(num_nodes):
+            process = context.Process(target=run_node, args=(index,))
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)

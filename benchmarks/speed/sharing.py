@@ -53,11 +53,11 @@ def measure(task: gt.Task, batch: int, steps: int, **options: object) -> Through
     return Throughput(batch * steps / timing.training_time, batch * (steps - WARMUP_STEPS) / steady_seconds)
 
 
-def run_node(speed: float, strategy: str, steps: int, invite: Path) -> tuple[Throughput, Throughput]:
+def run_node(speed: float, strategy: str, steps: int, invite: Path, is_main: bool) -> tuple[Throughput, Throughput]:
     """Train alone while the other nodes do, and then with them."""
     task = sleeping_task(speed)
     alone = measure(task, round(speed), STEPS_ALONE)
-    return alone, measure(task, BATCH, steps, strategy=strategy, join=invite)
+    return alone, measure(task, BATCH, steps, strategy=strategy, join=invite, main=is_main)
 
 
 def fraction_of_ideal(quick: bool) -> Outputs:
@@ -70,7 +70,10 @@ def fraction_of_ideal(quick: bool) -> Outputs:
                 tempfile.TemporaryDirectory() as folder,
                 gt.serve("127.0.0.1:0", folder, min_nodes=len(speeds)) as server,
             ):
-                nodes = [partial(run_node, speed, strategy, steps, server.invite_path) for speed in speeds]
+                nodes = [
+                    partial(run_node, speed, strategy, steps, server.invite_path, index == 0)
+                    for index, speed in enumerate(speeds)
+                ]
                 results = run_as_nodes(nodes)
             ideal = sum(alone.steady for alone, _ in results)
             overall = min(job.overall for _, job in results)

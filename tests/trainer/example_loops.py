@@ -17,20 +17,25 @@ DATASET = TensorDataset(torch.arange(ROWS))
 class Unattached:
     """Turns the lines that use the job back into those of a single-process script."""
 
+    is_main = True
+
     def __init__(self, *args, **options):
         self.share = slice(None)
 
     def shard(self, loader, **options):
         return loader
 
-    def epochs(self, count):
-        return range(count)
+    def epochs(self, *bounds):
+        return range(*bounds)
 
     def steps(self, count, batch_size, **options):
         return range(count)
 
     def set_loss_denominator(self, count):
         pass
+
+    def mean(self, value, weight=1):
+        return value
 
     def finish(self):
         pass

@@ -182,6 +182,7 @@ def train_with_auto(node: Node) -> None:
         batch=BATCH,
         steps=node.steps,
         join=node.folder / "job/invite",
+        main=node.rank == 0,
         out=node.folder / f"node-{node.rank}",
         resume=True,
         callbacks=_Snapshots(node),
