@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load_file
 
 from tests.docs.pages import PAGES, find_examples
 from tests.job_server import require_nats_server
@@ -46,7 +45,7 @@ def train_on_both(machines):
         if example.kind == "command":
             source = example.source.replace("192.168.1.20:4333", "127.0.0.1:0")
             commands.append([sys.executable, "-m", *shlex.split(source)])
-    serve, train, status = commands
+    serve, main, other, status = commands
 
     with ExitStack() as stack:
 
@@ -59,15 +58,10 @@ def train_on_both(machines):
         (machines[1] / "job").mkdir()
         for name in ("chats.jsonl", "job.toml", "job/invite"):
             shutil.copy(name, machines[1] / name)
-        nodes = [start(train, cwd=folder) for folder in machines]
+        nodes = [start(main, cwd=machines[0]), start(other, cwd=machines[1])]
         assert [node.wait() for node in nodes] == [0, 0]
-        job = json.loads(subprocess.check_output([*status, "--json"]))
-    assert job["state"] == "finished"
-    for folder in machines:
-        assert json.loads((folder / "runs/chat/run.json").read_text())["timing"]["step_time"] > 0  # none on standby
-
-    first, second = (load_file(folder / "runs/chat/model/adapter_model.safetensors") for folder in machines)
-    torch.testing.assert_close(first, second, rtol=0, atol=0)
+        subprocess.run(status, check=True)
+    assert not (machines[1] / "runs").exists()
 
 
 def save_tiny_model(machines):

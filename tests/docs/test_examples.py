@@ -152,7 +152,7 @@ def test_the_readme_shows_what_other_pages_run():
     assert comparison in examples_to_run("research/lesson.md")
 
     (loop,) = (file.source for file in FILES if file.title == "loop.py")
-    loop_lines = [line.partition("  #")[0] for line in loop.replace('"ddp"', '"auto"').splitlines()]
+    loop_lines = [line.partition("  #")[0] for line in loop.splitlines()]
     (diff,) = (body for language, _, body in BLOCK.findall(PAGES["README.md"]) if language == "diff")
     new_lines = [line[1:] for line in diff.splitlines() if line.startswith(("+", " "))]
     assert [line for line in loop_lines if line in new_lines] == new_lines
