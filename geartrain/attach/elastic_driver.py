@@ -9,10 +9,12 @@ import re
 import signal
 import sys
 import threading
+import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -22,6 +24,7 @@ from torch.optim import Optimizer
 from geartrain.attach.batch_source import order_checksum
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.clipping import ClippingLog
+from geartrain.attach.epoch_pause import EpochPauses
 from geartrain.attach.hook_dispatch import HookDispatcher
 from geartrain.attach.learning_rates import LearningRateLog, mean_learning_rate
 from geartrain.attach.registry import ATTACHED_LOOPS
@@ -58,7 +61,6 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     Attributes:
         max_grad_norm: The loop's clipping, if a library knows it. Nodes must agree on it.
-        settings: A library's options for the other nodes; see `JobSpec`. Set them before the first step.
         save_after_leaving: If a library sets it, the main node calls it when `finish` is about to raise.
         before_final_model: If a library sets it, the main node calls it to load the model that all nodes end with.
         job_losses: The mean loss over all nodes, for each round of this node that had a finite one.
@@ -72,7 +74,6 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if not self.node.has_membership:
             raise unsupported_strategy_error(strategy)
         self.max_grad_norm: float | None = None
-        self.settings: dict[str, Any] = {}
         self.save_after_leaving: Callable[[], None] | None = None
         self.before_final_model: Callable[[], None] | None = None
         self._job_sums: dict[str, float] = {}
@@ -94,6 +95,10 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self._has_pending_interrupt = False
         self._has_sigterm = False
         self._data_checksum: tuple[int, int] | None = None
+        self._epoch_pauses = EpochPauses()
+        self._step_end_time: float | None = None
+        self._pause_seconds = 0.0
+        self._has_loaded_state = False  # since the last commit
         self._cleanup = ExitStack()
         self._handle_signals()
 
@@ -221,7 +226,10 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     def _next_share(self) -> BatchShare | None:
         if self._job is None:
             self._job = self._begin()
+        ready_time = time.monotonic()
         assignment = self._job.begin_step()
+        if self._step_end_time is not None:
+            self._pause_seconds = (time.monotonic() if self.node.is_main else ready_time) - self._step_end_time
         self.step = self._job.step
         if assignment is None:
             return None
@@ -266,6 +274,13 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             self._driver.local_position = self.position.local_samples_read
         return factors
 
+    def expect_end_of_epoch(self) -> None:
+        if self.node.is_main or self.plan.local_samples is not None or not self.dispatcher.step_hooks.sums_gradients:
+            return
+        remaining = (self._driver.record.spec.steps or sys.maxsize) - self.step - 1
+        if remaining > 0 and (steps := self._epoch_pauses.standby_steps(remaining)):
+            self.node.request_standby(steps)
+
     def _weight_of_items(self, count: float) -> float:
         return count / (self.plan.batch or 1)  # the exchange divides by the sum of the weights
 
@@ -290,14 +305,6 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         sums = self._job_sums
         self._job_sums = {}
         return sums
-
-    def job_metrics(self) -> dict[str, float]:
-        """Return the job's latest `loss`, `samples_per_second` and `num_nodes`, as far as they are known."""
-        record = self.node.record
-        if record is None:
-            return {}
-        metrics = {"loss": record.loss, "samples_per_second": record.throughput, "num_nodes": len(record.members)}
-        return {name: value for name, value in metrics.items() if value is not None}
 
     def _log_learning_rate(self, optimizer: Optimizer) -> None:
         # The recipe covers schedulers, and the comparison of the weights covers synchronous training.
@@ -344,22 +351,24 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self._clipping.end_step(has_stepped=self.dispatcher.has_stepped)
         self.has_live_schedules = True
         self._driver.end_step()
+        self._step_end_time = time.monotonic()
         if self.node.has_left:  # the script may run for long before its `finish`
             self.observer.save_before_exit()
         if self._has_pending_interrupt:
             self._has_pending_interrupt = False
             raise KeyboardInterrupt
 
-    def mean(self, value: float) -> float:
-        own = super().mean(value)
+    def means(self, values: Sequence[float]) -> list[float]:
+        own = super().means(values)
         self.end_step_if_taken()
         # After a jump, the loop ends an epoch that the other nodes have left long ago.
         if not self._has_joined or self.has_ended or self._held_schedules is not None:
             return own
-        means = self.node.all_gather([own, self.ctx.num_workers])
-        if means is None:
+        nodes = self.node.all_gather([own, self.ctx.num_workers])
+        if nodes is None:
             return own
-        return float(sum(mean * workers for mean, workers in means) / sum(workers for _, workers in means))
+        weights = [workers for _, workers in nodes]
+        return [fmean([means[index] for means, _ in nodes], weights) for index in range(len(own))]
 
     # --- rounds; see `DrivenLoop` ---
 
@@ -375,6 +384,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             options = (self._driver.step, dump_tagged_json(groups, _encode_tensor).decode())
         return report.replace(
             has_overflow=self.dispatcher.has_overflow,
+            pause_seconds=self._pause_seconds,
             data_checksum=self._data_checksum,
             learning_rates=self.learning_rates.report(),
             clipping=None if self.dispatcher.step_hooks.sums_gradients else self._clipping.report(),
@@ -391,6 +401,14 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
                 self._job_sums[name] = self._job_sums.get(name, 0.0) + value
         self._report_other_learning_rates(record)
         self._follow_main_node(main_report(record))
+        self._epoch_pauses.on_commit(
+            record,
+            record.reports[self.node.id],
+            main_report(record),
+            begins_epoch=self.position.index == 0,
+            has_joined=self._has_loaded_state,
+        )
+        self._has_loaded_state = False
 
     def _follow_main_node(self, main: Report) -> None:
         """Take over its learning rates, which may depend on what only it knows, such as its evaluations."""
@@ -431,6 +449,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         super().load_shared_state_dict(state)
         self.has_live_schedules = state.get("has_live_schedules", False)
+        self._has_loaded_state = True
         self._data_checksum = None
         self.learning_rates.clear()
         self.learning_rates.restart(state.get("schedule_lag", 0))  # a fixed cluster saves none

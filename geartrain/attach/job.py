@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import math
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -20,9 +21,12 @@ from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 if TYPE_CHECKING:
     from geartrain.attach.sharded_loader import ShardedLoader
+    from geartrain.common.job_record import JobSpec
 
 PROGRESS_KEY = "job"
 """The entry of `AttachedJob.state_dict` that does not belong to the strategy."""
+
+_EPOCHS_KEY = "epochs"
 
 
 class AttachedJob:
@@ -82,6 +86,7 @@ class AttachedJob:
         The loader's batch size is the global one, and the loop computes its loss over the samples that it gets.
         Shares follow the measured speeds in elastic jobs and under `auto`, and are otherwise equal. All workers but the
         first get new seeds for their global random generators, so that they draw different noise.
+        In an elastic job, the main node's batch size counts, and that of another node is its default `max_share`.
 
         Args:
             loader: The training `DataLoader`, which Accelerate may have prepared. Of a map-style dataset, each worker
@@ -107,6 +112,10 @@ class AttachedJob:
         count = self.driver.dispatcher.strategy_loop.num_microbatches
         source = BatchSource(loader, count)
         limit = self._samples_per_step("max_share", max_share)
+        if (spec := self._job_to_follow()) is not None and spec.loader_batch is not None:
+            if source.batch_size < spec.loader_batch:
+                limit = limit or source.batch_size * count
+            source.set_batch_size(spec.loader_batch)
         self._loader = ShardedLoader(
             source,
             self.driver,
@@ -132,7 +141,11 @@ class AttachedJob:
             raise StrategyError("job.epochs needs the training data; call loader = job.shard(loader) first")
         epochs = _as_range("job.epochs", bounds)
         self._check_not_exhausted("epochs", epochs, self.driver.position.epoch)
-        if self.step == 0 and epochs.start > 0 and self._decides_position:
+        self.driver.settings[_EPOCHS_KEY] = [epochs.start, epochs.stop, epochs.step]
+        if (spec := self._job_to_follow()) is not None:
+            main_bounds: Any = spec.settings.get(_EPOCHS_KEY)
+            epochs = range(*main_bounds) if main_bounds else epochs
+        elif self.step == 0 and epochs.start > 0 and self.ctx.node_role.owns_run:
             self.driver.step = self._steps_before_epoch(epochs.start)
         return self._loader.epochs(epochs)
 
@@ -185,15 +198,19 @@ class AttachedJob:
             raise StrategyError(
                 "loss_reduction and coupled_loss need a global batch; also pass batch_size, or give them to job.shard"
             )
-        if steps.start > self.step and self._decides_position:
+        if (spec := self._job_to_follow()) is not None:
+            steps = range(spec.steps or steps.stop)
+        elif steps.start > self.step and self.ctx.node_role.owns_run:
             self.driver.end_step_if_taken()
             self.driver.step = steps.start
         return self.driver.steps(steps.stop, assigns_rows=batch_size is not None)
 
-    @property
-    def _decides_position(self) -> bool:
-        """Other nodes get their position from the main node, whatever checkpoint their script has found."""
-        return self.ctx.node_role.owns_run
+    def _job_to_follow(self) -> JobSpec | None:
+        """On a node that has yet to join, wait for the main node, whose batch size and length replace the script's."""
+        node = self.ctx.elastic
+        if node is None or node.is_main or self.driver.num_ended_steps > 0 or self.driver.has_ended:
+            return None
+        return node.wait_for_job()
 
     def _check_not_exhausted(self, unit: str, values: range, position: int) -> None:
         """A first call may find nothing to do, if the script has resumed a finished job."""
@@ -235,10 +252,19 @@ class AttachedJob:
         self._check_attached()
         self.driver.observe(loss)
 
-    def mean(self, value: float | Tensor) -> float:
-        """Return the mean of a metric over all workers of the job, so that they decide alike. Call between steps."""
+    def mean(self, value: float | Tensor, *, weight: float | None = None) -> float:
+        """Return the mean of a metric over all workers of the job. All must call it, between two steps.
+
+        Args:
+            weight: The samples over which `value` is a mean, if that differs between the workers, as for the loss.
+        """
         self._check_attached()
-        return self.driver.mean(float(value))
+        number = value.item() if isinstance(value, Tensor) else float(value)
+        if weight is None:
+            [mean] = self.driver.means([number])
+            return mean
+        weighted, mean_weight = self.driver.means([number * weight if weight else 0.0, float(weight)])
+        return weighted / mean_weight if mean_weight else math.nan
 
     # --- state ---
 

@@ -137,14 +137,14 @@ class ShardedLoader:
         """Implement `AttachedJob.epochs`."""
         driver = self._driver
         position = self._position
-        remaining = _from(epochs, position.epoch)
+        remaining = epochs[bisect_left(epochs, position.epoch) :]
         if remaining and remaining[0] > position.epoch:
             position.epoch = remaining[0]
             position.index = 0
         if driver.plan.steps_per_epoch is not None:
             driver.set_length(driver.step + max(0, len(remaining) * driver.plan.steps_per_epoch - position.index))
-        while _from(epochs, position.epoch):
-            if driver.begin_step() is None or position.epoch not in epochs:
+        while position.epoch < epochs.stop:
+            if driver.begin_step() is None or position.epoch >= epochs.stop:
                 return
             epoch = position.epoch
             if position.index > 0:
@@ -193,6 +193,8 @@ class ShardedLoader:
             factors = driver.assign(microbatches, num_job_samples)
             if self._is_loss_summed:
                 factors = self._factors_for_sums(factors, samples, microbatches)
+            if ends_epoch:
+                driver.expect_end_of_epoch()
             driver.on_step_end = partial(self._advance, samples)
             ticket = driver.num_ended_steps
             yield LoadedStep(
@@ -289,11 +291,6 @@ class ShardedLoader:
         microbatches = self._split(batches, replace(share, start=0, stop=share.batch))
         weighted = [replace(microbatch, weight=microbatch.weight * fraction) for microbatch in microbatches]
         return StepSamples(batches=batches), weighted
-
-
-def _from(epochs: range, first: int) -> range:
-    """Return the part of `epochs` that does not lie before `first`."""
-    return epochs[bisect_left(epochs, first) :]
 
 
 _TakenStep = tuple[StepSamples, list[Microbatch]]

@@ -95,6 +95,7 @@ class StepDriver:
 
     Attributes:
         schedulers, extra_state: The objects that follow the job's steps.
+        settings: The loop's options for the other nodes of an elastic job; see `JobSpec`. Set before the first step.
         observer: Writes the job's own checkpoints, if it has any.
         has_live_schedules: Whether the schedules include the effect of the script's code for the start of this epoch.
         get_initial_order: Set by a sharded loader.
@@ -107,6 +108,7 @@ class StepDriver:
     def __init__(self, dispatcher: HookDispatcher, ctx: Context, replica_size: int, strategy: Strategy) -> None:
         self.dispatcher = dispatcher
         self.strategy = strategy
+        self.settings: dict[str, Any] = {}
         self.observer = StepObserver()
         self.has_live_schedules = False
         self._held_schedules: Schedules | None = None
@@ -330,6 +332,10 @@ class StepDriver:
             return [1.0] * len(weights)
         return [weight * len(weights) / sum(weights) for weight in weights]
 
+    def expect_end_of_epoch(self) -> None:
+        """Called when the open step turns out to be the last of its epoch."""
+        return
+
     def set_loss_denominator(self, count: float) -> None:
         """Implement `AttachedJob.set_loss_denominator`."""
         if self._share is None or self.plan.batch is None or self._replica_size > 1:
@@ -547,9 +553,9 @@ class StepDriver:
         values: list[float] = torch.cat(gathered).cpu().view(torch.float64).tolist()
         return values
 
-    def mean(self, value: float) -> float:
-        """Implement `AttachedJob.mean`."""
-        return sum(self.all_gather(value)) / self.ctx.num_workers
+    def means(self, values: Sequence[float]) -> list[float]:
+        """Return the mean of each value over all workers of the job."""
+        return [sum(self.all_gather(value)) / self.ctx.num_workers for value in values]
 
     def check_same_data(self, checksum: int) -> None:
         """Raise `RunError` if the workers begin an epoch with different global batches."""

@@ -113,6 +113,7 @@ class Report(Message):
 
     Attributes:
         samples, compute_seconds: What it has processed since the last commit, and the time for that without waiting.
+        pause_seconds: The time before its last step, in a user's loop. Only the main node counts its waiting.
         loss_sum, loss_denominator: Their quotient is its mean loss over those samples.
         losses: The number of completed steps, the loss sum and the denominator, for some or all of those steps.
         job_samples: The samples in the global batches of those steps, or 0 if it does not know them.
@@ -136,6 +137,7 @@ class Report(Message):
 
     samples: NonNegativeInt = 0
     compute_seconds: float = 0.0
+    pause_seconds: float = 0.0
     loss_sum: float = 0.0
     loss_denominator: float = 0.0
     losses: tuple[tuple[PositiveInt, float, PositiveFloat], ...] = ()

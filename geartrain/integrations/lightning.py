@@ -306,14 +306,18 @@ class GeartrainStrategy(DDPStrategy):
             # Lightning stops between two steps, before the node has seen the request to leave.
             job.driver.begin_step()
             self._finish()
+        else:
+            self._loop.save_after_error(self._save_left_job)
+
+    def _save_left_job(self) -> None:
+        trainer = self.lightning_module.trainer
+        trainer.save_checkpoint(Path(trainer.default_root_dir, LEFT_JOB_CHECKPOINT))
 
     def _finish(self) -> None:
         """Detach the strategy. A main node that has left its job, or does so in the last rounds, saves a checkpoint."""
         job = self._loop.job
-        if job is not None and isinstance(job.driver, ElasticStepDriver) and not self._is_helper:
-            trainer = self.lightning_module.trainer
-            path = Path(trainer.default_root_dir, LEFT_JOB_CHECKPOINT)
-            job.driver.save_after_leaving = lambda: trainer.save_checkpoint(path)
+        if job is not None and isinstance(job.driver, ElasticStepDriver):
+            job.driver.save_after_leaving = self._save_left_job
         try:
             self._loop.detach_strategy()
         finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -24,6 +25,8 @@ from geartrain.common.torch_compat import tree_leaves
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.strategy_state import StrategyStateStore
+
+logger = logging.getLogger(__name__)
 
 STATE_FOLDER_SUFFIX = ".geartrain"
 """Suffix of the folder, next to or inside a library's checkpoint, that holds the strategy's state."""
@@ -177,6 +180,19 @@ class TrainingLoopAdapter:
         self.job = None
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
+
+    def save_after_error(self, save: Callable[[], None]) -> None:
+        """On the main node of an elastic job, call the library's `save` if the error has left a whole state."""
+        job = self.job
+        # With several workers, the others would never join the collectives of the library's checkpoint.
+        if job is None or self._ctx.elastic is None or not job.is_main or self._ctx.num_workers > 1:
+            return
+        if job.driver.num_ended_steps == 0 or job.driver.dispatcher.is_updating:
+            return
+        try:
+            save()
+        except Exception as error:  # the first error must reach the user
+            logger.warning("Step %d was not saved: %s", job.step, error)
 
     def embedded_state(self) -> dict[str, Any] | None:
         """Return the state of an elastic job if it is small and equal on all workers. Call on all at the same point.

@@ -102,7 +102,13 @@ class GeartrainTrainer(Trainer):
             resume_from_checkpoint = None
         with ExitStack() as self._restore:
             self._restore.callback(self._loop.abort)
-            output = super().train(resume_from_checkpoint, *args, **options)
+            try:
+                output = super().train(resume_from_checkpoint, *args, **options)
+            except BaseException:
+                # Between the update and the end of a step, the scheduler and the counters are behind.
+                if self._loop.job is not None and self._loop.job.step == self.state.global_step:
+                    self._loop.save_after_error(lambda: self._save_checkpoint(self.model, None))
+                raise
             self._loop.detach_strategy()
             if self._elastic_driver is not None and self._elastic_driver.job_losses:
                 output = output._replace(training_loss=output.metrics["train_loss"])
@@ -170,7 +176,6 @@ class GeartrainTrainer(Trainer):
         if self._job_steps is not None:
             self._job_steps.connect(job)
             self._share_losses(job)
-            assert isinstance(job.driver, ElasticStepDriver), "only an elastic job has its own steps"
             job.driver.settings.update({name: getattr(self.args, name) for name in _SCHEDULE_ARGUMENTS})
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX), self._embedded_state)

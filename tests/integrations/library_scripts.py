@@ -177,9 +177,7 @@ def lightning_trainer(node, kind="rows", resume=False, strategy="ddp"):
         logger=False,
     )
     trainer.fit(module, loader, DataLoader(range(ROWS), 30), ckpt_path=Path("left-job.ckpt") if resume else None)
-    if node:
-        node.metrics = dict(trainer.progress_bar_metrics)
-    return flat_weights(module), trainer.global_step, trainer.current_epoch, trainer.callback_metrics["validation"]
+    return flat_weights(module), trainer.global_step, trainer.current_epoch
 
 
 def accelerate_loop(node):

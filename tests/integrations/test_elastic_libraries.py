@@ -49,6 +49,7 @@ def test_under_auto_a_late_node_repeats_no_step(name, job_server, tmp_path):
     for node in nodes:
         assert node.rows
         torch.testing.assert_close(node.result, expected)
+    assert not list(tmp_path.rglob("*.geartrain"))
     # A node without a share repeats one row in a step. Three steps of its own would repeat 48.
     assert 4 * 60 <= len(nodes[0].rows + nodes[1].rows) <= 4 * 60 + 16
 
@@ -77,15 +78,10 @@ def test_two_nodes_share_the_work_of_one_process(name, kind, job_server, tmp_pat
     assert second.rows
     if name == "hf_trainer":
         plain = trainer_logs(tmp_path / "plain/node-0")
-        logs = trainer_logs(tmp_path / "node-1")
-        assert logs[min(logs)]["num_nodes"] == 2
+        logs = trainer_logs(tmp_path / "node-0")
+        assert logs.keys() == plain.keys()
         for step, entry in logs.items():
-            assert entry["loss"] == pytest.approx(plain[step]["loss"], abs=2e-4)
-            assert entry["samples_per_second"] > 0
-    if (name, kind) == ("lightning_trainer", "rows"):
-        assert second.metrics["job/samples_per_second"] > 0
-        if first.metrics["job/num_nodes"] == second.metrics["job/num_nodes"]:  # neither has ended on standby
-            assert first.metrics["job/loss"] == second.metrics["job/loss"]
+            assert entry == pytest.approx(plain[step], abs=2e-4)
     # A node whose share of an epoch's shorter last step is empty repeats a row, with a weight of zero.
     counts = Counter(first.rows + second.rows)
     assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 61
@@ -97,11 +93,20 @@ def test_trainers_with_local_data_count_by_its_size(tmp_path):
     assert [node.result for node in nodes] == pytest.approx([0.125, 0.125])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["hf_trainer", "lightning_trainer"])
-def test_a_node_saves_after_sigterm_and_resumes(name, job_server, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "stop", "error"),
+    [
+        slow("hf_trainer", "SIGTERM", "SystemExit: 75"),
+        slow("lightning_trainer", "SIGTERM", "SystemExit: 75"),
+        ("hf_trainer", "exception", "ValueError: a bad sample"),
+        ("lightning_trainer", "exception", "ValueError: a bad sample"),
+    ],
+)
+def test_the_main_node_saves_when_it_stops_and_resumes(name, stop, error, job_server, tmp_path):
     def preempted(node):
         def on_batch(job, rows):
+            if job.step == 5 and stop == "exception":
+                raise ValueError("a bad sample")
             if job.step == 5:
                 os.kill(os.getpid(), signal.SIGTERM)
 
@@ -109,7 +114,7 @@ def test_a_node_saves_after_sigterm_and_resumes(name, job_server, tmp_path):
         call(name, node)
 
     [node] = run_nodes(preempted, job_server, tmp_path, count=1, may_fail=True)
-    assert node.error.endswith("SystemExit: 75\n")
+    assert node.error.endswith(f"{error}\n")
     [node] = run_nodes(lambda node: call(name, node, resume=True), job_server, tmp_path, count=1, join_step=None)
     torch.testing.assert_close(node.result, single_process(name, job_server, tmp_path))
 
@@ -127,7 +132,7 @@ def test_lightning_saves_if_it_loses_the_job_in_the_last_round(strategy, job_ser
     [node] = run_nodes(script, job_server, tmp_path, count=1, may_fail=True)
     assert node.error.endswith("the server is gone\n")
     assert torch.load(tmp_path / "node-0/left-job.ckpt")["epoch"] == 4
-    assert (tmp_path / "node-0/left-job.ckpt.geartrain").is_dir()
+    assert (tmp_path / "node-0/left-job.ckpt.geartrain").is_dir() == (strategy != "ddp")
 
 
 @pytest.mark.slow

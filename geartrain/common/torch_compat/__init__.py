@@ -37,6 +37,7 @@ from geartrain.common.torch_compat.autograd_dispatch import post_accumulate_grad
 from geartrain.common.torch_compat.autograd_dispatch import record_cpu_allocations as record_cpu_allocations
 from geartrain.common.torch_compat.autograd_dispatch import run_backward as run_backward
 from geartrain.common.torch_compat.autograd_dispatch import scale_tensors_in_place as scale_tensors_in_place
+from geartrain.common.torch_compat.autograd_dispatch import tree_leaves as tree_leaves
 from geartrain.common.torch_compat.autograd_dispatch import tree_map as tree_map
 from geartrain.common.torch_compat.autograd_dispatch import without_dispatch_modes as without_dispatch_modes
 from geartrain.common.torch_compat.backports import install_backports
