@@ -31,7 +31,7 @@ BATCH = 12  # five steps per epoch
 EPOCHS = 12
 JOIN_STEP = 2
 RESUME_STEP = 10
-INTERRUPT_STEP = 11
+INTERRUPT_STEP = 12
 KILL_STEP = 13
 
 
@@ -64,7 +64,7 @@ class Launch:
 
 def held_out_targets(rows):
     """The model passes these on its way, so the held-out loss falls and then rises."""
-    return 0.6 * TARGETS[rows]
+    return 0.4 * TARGETS[rows]
 
 
 def training_loader(batch_size):

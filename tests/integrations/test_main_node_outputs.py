@@ -71,9 +71,11 @@ def test_the_main_node_has_the_outputs_of_a_single_process(name, job_server, tmp
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=350)
     assert done.returncode == 0, done.stderr[-4000:]
 
-    assert files_in(tmp_path / "main") == files_in(tmp_path / "plain")
-    for path in files_in(tmp_path / "plain"):
-        assert read_output(tmp_path / "main" / path) == approximately(read_output(tmp_path / "plain" / path)), path
+    output = tmp_path / "main/output"
+    expected = tmp_path / "plain/output"
+    assert files_in(output) == files_in(expected) != set()
+    for path in files_in(expected):
+        assert read_output(output / path) == approximately(read_output(expected / path)), path
     assert files_in(tmp_path / "interrupted") == files_in(tmp_path / "lasting") == set()
     for node in ("main", "lasting"):
         torch.testing.assert_close(torch.load(tmp_path / f"{node}.pt"), torch.load(tmp_path / "plain.pt"))
