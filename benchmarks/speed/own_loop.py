@@ -61,6 +61,14 @@ SCENARIOS = (
 )
 
 
+@dataclass(frozen=True)
+class Seconds:
+    """From before `attach` until after `finish`, and from the end of the first epoch to that of the last."""
+
+    whole: float
+    later_epochs: float
+
+
 class SleepingRows(Dataset):
     def __init__(self, script: Script) -> None:
         self._script = script
@@ -73,8 +81,8 @@ class SleepingRows(Dataset):
         return [torch.tensor([index / len(self)]) for index in indices]
 
 
-def run_script(script: Script, invite: Path | None = None, *, is_main: bool = True, evaluates: bool = True) -> float:
-    """Return the seconds from before `attach` until after `finish`. Without an invite, the loop is plain PyTorch."""
+def run_script(script: Script, invite: Path | None = None, *, is_main: bool = True, evaluates: bool = True) -> Seconds:
+    """Train. Without an invite, the loop is plain PyTorch."""
     torch.manual_seed(0)
     noise = random.Random(is_main)
     model = nn.Linear(1, 1)
@@ -93,6 +101,7 @@ def run_script(script: Script, invite: Path | None = None, *, is_main: bool = Tr
         job = gt.attach(model, optimizer, ctx=gt.init(join=invite, main=is_main))
         loader = job.shard(loader)
         epochs = job.epochs(script.epochs)
+    epoch_ends = []
     for _ in epochs:
         for rows in loader:
             time.sleep(script.train_seconds * len(rows) * noise.uniform(1 - script.jitter, 1 + script.jitter))
@@ -101,14 +110,15 @@ def run_script(script: Script, invite: Path | None = None, *, is_main: bool = Tr
             optimizer.step()
         if evaluates:
             time.sleep(script.train_seconds / 3 * script.held_out_samples)
+        epoch_ends.append(time.monotonic())
     if invite is not None:
         job.finish()
-    return time.monotonic() - start
+    return Seconds(time.monotonic() - start, epoch_ends[-1] - epoch_ends[0] if epoch_ends else 0.0)
 
 
 def speedups(quick: bool) -> Outputs:
-    yield Header("second node", "alone, s", "two nodes, s", "speedup", "target")
-    seconds_alone: dict[Script, float] = {}
+    yield Header("second node", "alone, s", "two nodes, s", "speedup", "after the first epoch", "target")
+    seconds_alone: dict[Script, Seconds] = {}
     for scenario in SCENARIOS[:1] if quick else SCENARIOS:
         script = replace(scenario.script, steps_per_epoch=3) if quick else scenario.script
         if script not in seconds_alone:
@@ -121,4 +131,11 @@ def speedups(quick: bool) -> Outputs:
             )
             seconds, _ = run_as_nodes([main, other])
         alone = seconds_alone[script]
-        yield scenario.label, f"{alone:.1f}", f"{seconds:.1f}", f"{alone / seconds:.2f}", scenario.target
+        yield (
+            scenario.label,
+            f"{alone.whole:.1f}",
+            f"{seconds.whole:.1f}",
+            f"{alone.whole / seconds.whole:.2f}",
+            f"{alone.later_epochs / seconds.later_epochs:.2f}",
+            scenario.target,
+        )

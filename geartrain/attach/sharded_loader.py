@@ -96,7 +96,8 @@ class ShardedLoader:
 
     def __getattr__(self, name: str) -> Any:
         # `self._source` would recurse on the empty object that `copy` creates.
-        return getattr(super().__getattribute__("_source").loader, name)
+        source = super().__getattribute__("_source")
+        return getattr(source.loader if source.prepared is None else source.prepared, name)
 
     def __len__(self) -> int:
         if self._is_local:

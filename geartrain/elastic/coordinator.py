@@ -418,8 +418,16 @@ class Coordinator(RoundProtocol):
         if any(status is not None and status.is_abandoned for status in statuses):
             self._repeat_round()
         self._mention_errors()
-        self._end_standby(lambda node_id: self._standby.is_over(node_id, self.step, self._stopwatch.seconds))
+        self._end_standby(self._is_standby_over)
         self._admit_nodes_that_caught_up()
+
+    def _is_standby_over(self, node_id: str) -> bool:
+        # A node that has asked for a short standby may still be running its script, and must first notice it.
+        presence = self._presences.get(node_id)
+        is_busy = presence is not None and presence.state is NodeState.TRAINING
+        if is_busy and self.latest.standby[node_id] == "requested":
+            return False
+        return self._standby.is_over(node_id, self.step, self._stopwatch.seconds)
 
     def _listen(self) -> None:
         self._stopwatch.update()

@@ -298,3 +298,12 @@ def test_the_default_strategy_is_auto_and_the_first_worker_is_the_main_one():
             return type(job.step_hooks).__name__, job.is_main
 
     assert run(script) == [("AutoHooks", True), ("AutoHooks", False)]
+
+
+def test_a_mean_can_be_weighted_by_the_samples_of_each_worker():
+    def script(ctx):
+        with gt.attach(*linear_job(), strategy="ddp") as job:
+            value = torch.tensor([1.0, 5.0][ctx.rank], requires_grad=True)
+            return job.mean(value), job.mean(value, weight=[3, 1][ctx.rank])
+
+    assert run(script) == [(3, 2)] * 2

@@ -175,7 +175,6 @@ def accelerate_script(launch):
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.15)
     loader = training_loader(BATCH // 2 if launch.is_helper else BATCH)
-    sampler = loader.sampler
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     history = []
     if Path("output/history.json").exists():
@@ -185,7 +184,7 @@ def accelerate_script(launch):
     job = gt.attach(model, optimizer, strategy="ddp") if launch.invite else Unattached()
     loader = job.shard(loader)
     for epoch in job.epochs(len(history), 1 if launch.is_helper else EPOCHS):
-        sampler.set_epoch(epoch)
+        loader.set_epoch(epoch)
         losses = []
         for index, rows in enumerate(loader):
             launch.on_batch(job.step if launch.invite else epoch * len(loader) + index, rows)
