@@ -274,11 +274,15 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             self._driver.local_position = self.position.local_samples_read
         return factors
 
-    def expect_end_of_epoch(self) -> None:
+    def note_loaded_step(self, *, ends_epoch: bool) -> None:
         if self.node.is_main or self.plan.local_samples is not None or not self.dispatcher.step_hooks.sums_gradients:
             return
         remaining = (self._driver.record.spec.steps or sys.maxsize) - self.step - 1
-        if remaining > 0 and (steps := self._epoch_pauses.standby_steps(remaining)):
+        steps = self._epoch_pauses.standby_steps(remaining)
+        if steps and remaining == 1:
+            # Waiting in the loader, it gets the final model first, and runs its code for the last epoch afterwards.
+            self.node.request_standby(remaining + 1)
+        elif steps and ends_epoch and remaining > 0:
             self.node.request_standby(steps)
 
     def _weight_of_items(self, count: float) -> float:

@@ -194,8 +194,7 @@ class ShardedLoader:
             factors = driver.assign(microbatches, num_job_samples)
             if self._is_loss_summed:
                 factors = self._factors_for_sums(factors, samples, microbatches)
-            if ends_epoch:
-                driver.expect_end_of_epoch()
+            driver.note_loaded_step(ends_epoch=ends_epoch)
             driver.on_step_end = partial(self._advance, samples)
             ticket = driver.num_ended_steps
             yield LoadedStep(

@@ -332,8 +332,8 @@ class StepDriver:
             return [1.0] * len(weights)
         return [weight * len(weights) / sum(weights) for weight in weights]
 
-    def expect_end_of_epoch(self) -> None:
-        """Called when the open step turns out to be the last of its epoch."""
+    def note_loaded_step(self, *, ends_epoch: bool) -> None:
+        """Called when a sharded loader is about to yield the batches of the open step."""
         return
 
     def set_loss_denominator(self, count: float) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -364,3 +365,35 @@ def test_a_schedule_that_lags_under_period_seconds_evicts_nobody(job_server, tmp
     first, second = run_nodes(script, job_server, tmp_path, join_step=0)
     assert first.result == second.result
     assert 0 < len(second.rows) < 16
+
+
+def test_another_node_follows_the_main_nodes_batch_and_epochs_and_saves_nothing(job_server, tmp_path):
+    """The second node is much slower between epochs, so the job begins some of them without it."""
+
+    def script(node):
+        model = make_model()
+        optimizer = torch.optim.Adam(model.parameters(), 0.01)
+        job = attach_ddp(model, optimizer) if node else Unattached()
+        is_other = node is not None and node.index > 0
+        order = torch.Generator().manual_seed(0)
+        loader = job.shard(DataLoader(range(60), 4 if is_other else 10, shuffle=True, generator=order))
+        saved = []
+        for epoch in job.epochs(1, 2 if is_other else 5):
+            for rows in loader:
+                if node:
+                    node.on_batch(job, rows)
+                optimizer.zero_grad()
+                (model(INPUTS[rows]) - TARGETS[rows]).square().mean().backward()
+                optimizer.step()
+            if job.is_main:
+                saved.append(epoch)
+            elif epoch < 4:
+                time.sleep(1.5)
+        job.finish()
+        return flat_weights(model), saved
+
+    main, other = run_nodes(script, job_server, tmp_path, join_step=0)
+    torch.testing.assert_close(main.result, script(None))
+    torch.testing.assert_close(other.result, (main.result[0], []))
+    assert Counter(main.rows + other.rows) == dict.fromkeys(range(60), 4)
+    assert max(len(rows) for rows in other.batches) <= 4
