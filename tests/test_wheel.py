@@ -39,7 +39,7 @@ def test_predict_works_without_pytorch(workdir):
     (workdir / "excludes.txt").write_text("torch\n")
     install(sys.executable, "--excludes", "excludes.txt", "--constraints", ROOT / "constraints.txt")
     assert not list(workdir.glob("tools/geartrain/lib/*/site-packages/torch"))
-    answer = run("predict llama3-8b --lora --seq-len 2048 --gpu 2xh100 --strategies auto")
+    answer = run("predict llama3-8b --lora --seq-len 2048 --gpu 2xh100 --batch 2")
     assert answer["predictions"][0]["fits"]
 
 

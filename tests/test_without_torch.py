@@ -52,7 +52,6 @@ LAYOUTS = [name for name, reference in STRATEGY_REGISTRY.builtin.items() if ".mo
 USED_BY_DEFAULT = ["single", *LAYOUTS, "ddp", "dear", "parameter_server"]
 PREDICT = "predict --workload alexnet --cluster dgx-h100 --workers 2 --json --strategies"
 PREDICTIONS = [f"{PREDICT} {name}" for name in USED_BY_DEFAULT]
-README_PREDICTION = "predict llama3-8b --gpu 8xh100 --strategies auto"
 BANDWIDTH_PREDICTION = "predict vgg16 --workers 8 --strategies ring,stanza --bandwidth 1Gbit/s,400Gbit/s"
 NOT_SHIPPED = "predict --workload gpt2:num_layers=1,seq_len=24 --gpu h100 --workers 2 --json"
 CONFIG = {"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -91,17 +90,16 @@ MISTAKES = [
     "check --cluster dgx-h10 --task digits",
 ]
 ANSWERS = [
-    README_PREDICTION,
     BANDWIDTH_PREDICTION,
     "predict --workload llama3-8b --gpu h100 --workers 8 --batch 16 --strategies fsdp",  # needs a remedy
     "predict --workload qwen3-0.6b:tuning=qlora,activation_checkpoint=blocks --gpu a10 --workers 1 --batch 1 --json",
-    "predict --workload llama3-70b --gpu h100 --workers 32 --batch 32 --strategies auto --json",
     "predict --workload alexnet --workers 2,4 --json",
 ]
 CACHED = [NOT_SHIPPED, "predict --workload hf:config.json:seq_len=16 --gpu h100 --workers 2 --json"]
 NEED_TORCH = [
     NOT_SHIPPED.replace("seq_len=24", "seq_len=25"),
     f"{PREDICT} powersgd",
+    f"{PREDICT} auto",
     "train --task digits --steps 3 --out run",
 ]
 FIRST_PREDICTION = "predict --workload gpt2 --gpu h100 --workers 1"

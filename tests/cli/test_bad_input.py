@@ -205,24 +205,10 @@ def test_results_that_cannot_be_written_are_an_error():
 @pytest.mark.multi
 @pytest.mark.parametrize("flags", [[], ["--json"]], ids=["text", "json"])
 def test_files_are_written_after_the_reader_closes_the_pipe(flags, tmp_path):
-    arguments = [
-        "compare",
-        "--workload",
-        "alexnet",
-        "--strategies",
-        "ddp",
-        "--steps",
-        "1",
-        "--jobs",
-        "1",
-        "--out",
-        str(tmp_path),
-        *flags,
-    ]
+    arguments = ["predict", "alexnet", "--gpu", "h100", "--workers", "1,2", "--plot", f"{tmp_path}/speed.svg", *flags]
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "w") as pipe:
         done = subprocess.run([sys.executable, "-m", "geartrain", *arguments], stdout=pipe, stderr=pipe)
     assert done.returncode == 0
-    assert json.loads(next(tmp_path.rglob("run.json")).read_text())
-    assert (tmp_path / "report.html").is_file()
+    assert (tmp_path / "speed.svg").stat().st_size
