@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any, Protocol
 
 from geartrain.common.errors import GeartrainError
 from geartrain.common.parts import load_entry_point, part_entry_points
@@ -20,9 +21,6 @@ from geartrain.simulator.prediction.run_spec import ChoosesRun, RunSpec
 from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
 from geartrain.strategies import parse_list
 
-if TYPE_CHECKING:
-    from geartrain.reports.figure import Figure
-
 JSON_FORMAT_VERSION = 1
 """Version of the `--json` output format."""
 
@@ -35,6 +33,13 @@ MAX_EXPLAINED_WORKERS = 4096
 
 The limit keeps the analysis within seconds: it needs dozens of predictions, each linear in the number of ranks.
 """
+
+
+class SavableFigure(Protocol):
+    """What `geartrain.Figure` offers to the simulator, which cannot import the reports."""
+
+    def save(self, file: str | Path, *, overwrite: bool = False) -> Path:
+        """Write the figure as PDF, SVG or PNG, and return the path."""
 
 
 @dataclass(frozen=True)
@@ -84,14 +89,14 @@ class Predictions(Result):
             records += prediction.records()
         return records
 
-    def plot(self) -> Figure:
+    def plot(self) -> SavableFigure:
         """Return the throughput against the bandwidth if several were given, and otherwise against the workers.
 
         Raises:
             ConfigurationError: If the runs that fit in memory differ in neither.
         """
         draw = load_entry_point("geartrain.renderers", "predictions_figure")
-        figure: Figure = draw(self.predictions)
+        figure: SavableFigure = draw(self.predictions)
         return figure
 
     def files(self) -> Mapping[str, bytes]:
