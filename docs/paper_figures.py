@@ -8,7 +8,7 @@ import re
 from mkdocs.structure.files import File
 from mkdocs.utils import get_relative_url
 
-from geartrain.papers.catalog import recorded_result, recorded_verdicts
+from geartrain.papers.catalog import recorded_papers, recorded_result
 from geartrain.reports.rendering import render_svg
 
 MARKER = re.compile(r"<!-- (figure|gain): ([\w-]+) -->")
@@ -16,7 +16,7 @@ MARKER = re.compile(r"<!-- (figure|gain): ([\w-]+) -->")
 
 def on_files(files, config):
     """Add the figures to the site."""
-    for result in recorded_verdicts().results:
+    for result in recorded_papers().results:
         for kind, figure in {"figure": result.plot(), "gain": result.gain_plot()}.items():
             if figure is not None:
                 svg = render_svg(figure.chart)
@@ -28,7 +28,9 @@ def on_page_markdown(markdown, page, config, files):
 
     def image(match):
         kind, name = match.groups()
-        description = recorded_result(name).headline if kind == "figure" else "The speedup in each setting"
+        description = "The speedup in each setting"
+        if kind == "figure":
+            description = "; ".join(plot.title for plot in recorded_result(name).findings.plots)
         path = get_relative_url(f"images/papers/{name}-{kind}.svg", page.file.src_uri)
         return f"![{description}]({path})"
 

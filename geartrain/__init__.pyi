@@ -52,7 +52,7 @@ from .papers.ad_psgd_spectral.method import ADPSGD as ADPSGD
 from .papers.adascale.method import AdaScale as AdaScale
 from .papers.ampnet.method import AMPNet as AMPNet
 from .papers.apam.method import APAM as APAM
-from .papers.catalog import recorded_verdicts as recorded_verdicts
+from .papers.catalog import recorded_papers as recorded_papers
 from .papers.cocod_sgd.method import CoCoDSGD as CoCoDSGD
 from .papers.cocod_sgd.pipe_sgd import PipeSGD as PipeSGD
 from .papers.comm_survey.bytescheduler.method import ByteScheduler as ByteScheduler
@@ -90,7 +90,7 @@ from .papers.paro.method import PaRO as PaRO
 from .papers.pbox.method import PBox as PBox
 from .papers.pc_asgd.method import PCASGD as PCASGD
 from .papers.reproduce import reproduce as reproduce
-from .papers.result import RecordedVerdicts as RecordedVerdicts
+from .papers.result import RecordedPapers as RecordedPapers
 from .papers.result import Reproduction as Reproduction
 from .papers.sasg.method import SASG as SASG
 from .papers.shared.graph.task import GraphTask as GraphTask

@@ -1,13 +1,12 @@
 """Generates the leaderboard's page from its records."""
 
 import math
-from collections.abc import Sequence
 from statistics import geometric_mean
 
 from geartrain.common.number_format import format_number
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard
-from geartrain.papers.shared.leaderboard.jobs import JOBS, PREDICTED_JOBS, SEEDS, TRAINED_JOBS, Job, TrainedJob
-from geartrain.papers.shared.leaderboard.method import DDP, ONE_WORKER, RankedMethod
+from geartrain.papers.shared.leaderboard.jobs import JOBS, SEEDS, Job, TrainedJob
+from geartrain.papers.shared.leaderboard.method import ONE_WORKER, RankedMethod
 from geartrain.papers.shared.leaderboard.speedups import cell_text, format_speedup
 from geartrain.papers.standings import recorded_leaderboard
 from geartrain.strategies import parse
@@ -82,31 +81,10 @@ def job_section(board: Leaderboard, job: Job) -> list[str]:
     headers = ["method", *(network.name for network in job.networks)]
     parts = [heading, subject, markdown_table(headers, [baselines, *rows])]
     if missing:
-        parts.append(f"**Inconclusive,** because we have not tuned them on this job: {', '.join(map(link, missing))}.")
+        parts.append(f"We have not tuned these on this job: {', '.join(map(link, missing))}.")
     if refused:
         parts.append(f"These cannot run it: {', '.join(map(link, refused))}.")
     return [*parts, "<details markdown><summary>Settings</summary>", settings_table(board, job, methods), "</details>"]
-
-
-def method_tables(strategies: Sequence[str]) -> list[str]:
-    """Return the results of a paper's strategies, as captions and tables with one row per job."""
-    board = recorded_leaderboard()
-    parts = []
-    for measure, jobs in {"time to quality": TRAINED_JOBS, "predicted step time": PREDICTED_JOBS}.items():
-        headers = ["job", *(network.name for network in jobs[0].networks)]
-        for method in board.methods(jobs[0]):
-            if method.name not in strategies or method == DDP:
-                continue
-            rows = []
-            for job in jobs:
-                cells = [board.cell(method, job, network) for network in job.networks]
-                if any(cell.measurement.seconds for cell in cells):
-                    baselines = dict.fromkeys(board.baseline(job, network).name for network in job.networks)
-                    label = f"{job.name}<br><small>against {breakable(' or '.join(baselines))}</small>"
-                    rows.append([label, *table_cells(board, method, job, shows_one_worker=True)])
-            if rows:
-                parts += [f"Speedup of tuned `{method.name}` in {measure}:", markdown_table(headers, rows)]
-    return parts
 
 
 def mean_speedup(cells: list[Cell]) -> float:
@@ -114,8 +92,8 @@ def mean_speedup(cells: list[Cell]) -> float:
     return geometric_mean(speedups) if speedups else 0.0
 
 
-def table_cells(board: Leaderboard, method: RankedMethod, job: Job, *, shows_one_worker: bool = False) -> list[str]:
-    """Return a method's speedups. A table without a row for one worker shows that speedup wherever it is higher."""
+def table_cells(board: Leaderboard, method: RankedMethod, job: Job) -> list[str]:
+    """Return a method's speedups."""
     texts = []
     for network in job.networks:
         cell = board.cell(method, job, network)
@@ -129,8 +107,6 @@ def table_cells(board: Leaderboard, method: RankedMethod, job: Job, *, shows_one
             notes.append(f"{format_speedup(cell.speedup.low)}&ndash;{format_speedup(cell.speedup.high)}")
         if cell.speedup and (servers := num_dedicated_servers(cell.measurement.strategy, job.workers)):
             notes.append(f"+{servers} {'server' if servers == 1 else 'servers'}")
-        if cell.speedup and shows_one_worker and loses_to_one_worker:
-            notes.append(f"one worker: {cell_text(alone)}")
         texts.append(text + "".join(f"<br><small>{note}</small>" for note in notes))
     return texts
 

@@ -3,10 +3,10 @@
 import re
 from typing import get_args
 
-from geartrain.papers.catalog import recorded_verdicts
+from geartrain.papers.catalog import recorded_papers
 from geartrain.papers.readme import read_readme
 from geartrain.papers.result import Reproduction
-from geartrain.papers.shared import checks
+from geartrain.papers.shared.estimates import PaperEstimate
 from geartrain.papers.shared.findings import ResultTable, Topic
 from geartrain.papers.shared.intervals import CONFIDENCE
 from tests import leaderboard_docs
@@ -21,71 +21,69 @@ TITLE_PAPERS = {
 INTRODUCTION = """\
 # The 42 papers
 
-Each paper's page explains its idea, gives a command to try, says when to use it, and shows the evidence. The
-[leaderboard](leaderboard.md) compares the methods with each other. Each paper also has an experiment that tests its own
-claim, which you can repeat:
+The tables put our number beside the paper's, and beside that of the nearest simple method in the same experiment. Each
+paper's page explains its idea, gives a command to try, and has the other results. To choose a method for your own job,
+start with the [leaderboard](leaderboard.md).
+
+Nothing ran on a GPU, and our tasks are small, so a difference does not refute a paper. Our numbers are of three kinds:
+
+- **Measured:** counted or timed in real training.
+- **Simulated:** real training gives the steps, and the simulator gives their time.
+- **Predicted:** it follows from our own cost model. Nothing is trained for it, or formulas give the step time."""
+
+METHOD = f"""\
+## How we test a paper
+
+To repeat an experiment and print its row, run:
 
 ```bash
 geartrain reproduce stanza
 ```
 
-An experiment that only simulates takes a few minutes at most. One that trains takes up to half an hour on one core.
+One that only simulates takes a few minutes at most. One that trains takes up to half an hour on one core.
 
-Step times come from a simulation of the paper's full-size job, and learning from a real but small task. So an effect
-that we do not see does not refute the paper. One headline claim decides each verdict, including the quality that it
-promises. The paper's page has the other results."""
+Step times are those of the paper's full-size job, and learning is that of a real but small task. Training uses three or
+more seeds, and "CI" is the {CONFIDENCE:.0%} confidence interval from Student's t distribution. Ratios have geometric
+means. Simulated step times have no interval. Processors round differently, and training amplifies that, so a new run
+may fall outside an interval.
 
-METHOD = f"""\
-## How we test a paper
+Each method's learning rate is tuned. A method that misses a target trains again with ever longer schedules, until it
+has had its baseline's time. A simple baseline of 1x means that the paper's own baseline is the simplest that we ran.
 
-**Fidelity** says whether our code is the authors' method. It *matches outside code* if a test compares it with the
-outputs of another implementation, and the table says which part. It *follows the paper's text* if we could read the
-method but compared no outputs. Otherwise it is *our reading*, often of the abstract alone.
-
-**Effect** says whether our experiment shows the headline claim. Training uses three or more seeds, and "CI" is the
-{CONFIDENCE:.0%} confidence interval from Student's t distribution. Simulated times have no interval.
-
-- *Seen:* we find {checks.MIN_SHARE_OF_GAIN:.0%} of the published gain, or {checks.MIN_GAIN - 1:.0%} if there is no
-  figure, and the interval excludes a tie. For quality, the whole interval is within the margin. Of a set of figures, we
-  predict {checks.SHARE_THAT_AGREES:.0%}.
-- *Larger than published:* over {checks.MAX_OVER_PUBLISHED} times the paper's ratio. Our baseline may be too weak.
-- *Smaller than published* or *not seen:* the whole interval falls short, with or without an estimated gain.
-- *Inconclusive:* the interval is too wide, or the experiment is too short or unfair. The page says which.
-- *Not testable here:* it needs hardware that we lack, or software that we do not model.
-
-"Our setting" marks models, clusters or baselines that we recalled or chose. Each method's learning rate is tuned. A
-method that misses a target trains again with ever longer schedules, until it has had its baseline's time.
-
-Processors round differently, and training amplifies the difference. So `reproduce` can reach another verdict if a
-result is close to a threshold. Wherever that happened to us, we raised the number of seeds to eight.
-
-Most experiments ran before we chose their headline claims and these rules. Where a method has changed since, we
-retrain it at its recorded learning rate, and keep the results of unchanged baselines.
-
-Each record holds a fingerprint of the behavior of its methods and its experiment, which a test recomputes.
+We chose most headline quantities after the experiments had run. Where a method has changed since, we retrain it at its
+recorded learning rate, and keep the results of unchanged baselines. Each record holds a fingerprint of the behavior of
+its methods and its experiment, which a test recomputes.
 
 geartrain also has [strategies from other papers](strategies/index.md), such as FSDP, DiLoCo and PowerSGD."""
+
+ROW_HEADERS = ["ours", "the paper's", "simple baseline"]
 
 
 def generate_pages() -> dict[str, str]:
     """Return the text of each page, by its path in docs/."""
     pages = {"reference/papers.md": overview_page(), "reference/leaderboard.md": leaderboard_docs.generate_page()}
-    for result in recorded_verdicts().results:
+    for result in recorded_papers().results:
         pages[f"reference/papers/{result.name}.md"] = paper_page(result)
     return {page: re.sub(r"(\d)%", r"\1 %", text) + "\n" for page, text in pages.items()}
 
 
 def overview_page() -> str:
-    recorded = recorded_verdicts()
-    parts = [f"{recorded.summary} [The last section](#how-we-test-a-paper) explains these words."]
-    groups = {"The two title papers": [result for result in recorded.results if result.name in TITLE_PAPERS]}
-    others = [result for result in recorded.results if result.name not in TITLE_PAPERS]
+    results = recorded_papers().results
+    methods = [result for result in results if result.findings.headline]
+    groups = {"The two title papers": [result for result in methods if result.name in TITLE_PAPERS]}
+    others = [result for result in methods if result.name not in TITLE_PAPERS]
     for topic in get_args(Topic):
         groups[topic.capitalize()] = [result for result in others if result.paper.topic == topic]
-    for heading, results in groups.items():
-        rows = [verdict_row(result) for result in results]
-        parts.append(f"## {heading}")
-        parts.append(markdown_table(["paper", "effect", "fidelity"], rows))
+    parts = []
+    for heading, group in groups.items():
+        if group:
+            rows = [index_row(result) for result in group]
+            parts += [f"## {heading}", results_table(["paper and quantity", *ROW_HEADERS], rows)]
+    parts += ["## Surveys and studies", "These make no single claim of a gain, so we show our figure for each."]
+    for result in results:
+        if result not in methods:
+            parts += [f"### {page_link(result)}", f"{sources(result)} Our figure is {result.findings.basis}."]
+            parts.append(f"<!-- figure: {result.name} -->")
     return "\n\n".join([INTRODUCTION, generated_block("\n\n".join(parts)), METHOD])
 
 
@@ -93,35 +91,61 @@ def page_title(result: Reproduction) -> str:
     return TITLE_PAPERS.get(result.name, result.paper.short_title)
 
 
-def verdict_row(result: Reproduction) -> list[str]:
-    link = f"[{page_title(result)}](papers/{result.name}.md)"
-    return [link, result.effect_with_parts, result.fidelity_with_part]
+def page_link(result: Reproduction) -> str:
+    return f"[{page_title(result)}](papers/{result.name}.md)"
 
 
-def check_table(shown: list[checks.ClaimCheck], stated_reason: str | None = None) -> str:
-    rows = []
-    for check in shown:
-        name = f"**{check.part}:** {check.name}" if check.part else check.name
-        measured = check.measured
-        if check.reason not in (None, stated_reason):
-            measured += f"; {check.reason}"
-        rows.append([name, check.published, measured, check.effect])
-    return markdown_table(["check", "paper", "ours", "effect"], rows)
+def sources(result: Reproduction) -> str:
+    return f"*Implemented:* {result.paper.implemented}. *We read:* {lower_first(result.paper.based_on)}"
 
 
-def result_summary(result: Reproduction) -> str:
-    """Return a paper's claim, what we found and the figure, for its own page and those of its strategies."""
-    verdict = f"**{result.effect_with_scope}.**"
-    if reason := result.findings.weakest_check.reason:
-        verdict += f" {reason[0].upper()}{reason[1:]}."
-    parts = [
-        f"**Claim:** {result.paper.claim} Source: {result.paper.claim_source}.",
-        verdict,
-        check_table(result.findings.claimed_checks, reason),
-        f"<!-- figure: {result.name} -->",  # drawn by docs/paper_figures.py
-        f"**Fidelity:** {result.fidelity_summary} {result.paper.differences}",
+def lower_first(text: str) -> str:
+    return text[0].lower() + text[1:]
+
+
+def with_small_print(text: str, *lines: str) -> str:
+    return text + "".join(f"<br><small>{line}</small>" for line in lines if line)
+
+
+def results_table(headers: list[str], rows: list[list[str]]) -> str:
+    """Return a table whose columns have the widths of site.css."""
+    return f'<div class="results" markdown>\n\n{markdown_table(headers, rows)}\n\n</div>'
+
+
+def row_cells(result: Reproduction) -> list[str]:
+    """Return the cells under `ROW_HEADERS`."""
+    headline = result.findings.headline
+    baseline = result.findings.baseline
+    return [
+        with_small_print(f"**{headline.value_text}**", headline.interval_text, result.findings.basis),
+        headline.published_text,
+        with_small_print(baseline.value_text, baseline.interval_text, baseline.name),
     ]
-    return "\n\n".join(parts)
+
+
+def quantity(estimate: PaperEstimate) -> str:
+    return f"{estimate.name} ({estimate.note})" if estimate.note else estimate.name
+
+
+def index_row(result: Reproduction) -> list[str]:
+    subject = f"**{page_link(result)}:** {quantity(result.findings.headline)}"
+    return [with_small_print(subject, sources(result)), *row_cells(result)]
+
+
+def evidence_section(result: Reproduction) -> list[str]:
+    """Return a paper's claim, our numbers and the figure."""
+    findings = result.findings
+    parts = [f"**Claim:** {result.paper.claim} Source: {result.paper.claim_source}."]
+    if findings.headline:
+        parts.append(results_table(["quantity", *ROW_HEADERS], [[quantity(findings.headline), *row_cells(result)]]))
+    else:
+        parts.append(f"Our results are {findings.basis}: they follow from our own cost model.")
+    rows = []
+    for estimate in findings.others:
+        ours = with_small_print(estimate.value_text, estimate.interval_text)
+        rows.append([quantity(estimate), ours, estimate.published_text])
+    figure = f"<!-- figure: {result.name} -->"  # drawn by docs/paper_figures.py
+    return [*parts, figure, markdown_table(["other results", *ROW_HEADERS[:2]], rows)]
 
 
 def comparison_section(result: Reproduction) -> list[str]:
@@ -132,8 +156,6 @@ def comparison_section(result: Reproduction) -> list[str]:
         parts.append(markdown_table(table.headers, table.rows))
     if result.gain_plot() is not None:
         parts.append(f"<!-- gain: {result.name} -->")  # drawn by docs/paper_figures.py
-    if tables := leaderboard_docs.method_tables(result.paper.strategies):
-        parts += [*tables, "The [leaderboard](../leaderboard.md) describes these networks and settings."]
     if not parts:
         return []
     return ["### Compared with common practice", "These times are simulated or predicted.", *parts]
@@ -144,14 +166,17 @@ def paper_page(result: Reproduction) -> str:
     readme = read_readme(result.name)
     setting = {
         "Strategies": ", ".join(f"[`{name}`](../strategies/{name}.md)" for name in paper.strategies),
+        "Setting": f"{paper.setting}.",
         "Trained": paper.trained,
         "Simulated": paper.simulated,
         "Assumed": paper.assumed,
-        "Based on": paper.based_on if result.fidelity == "matches outside code" else None,
+        "Differences from the paper": paper.differences,
+        "Checked against outside code": paper.outside_code,
         "Code": f"`geartrain/papers/{result.name.replace('-', '_')}/experiment.py`",
     }
     parts = [
         paper.citation,
+        sources(result),
         "## The idea",
         readme.idea,
         "## Try it",
@@ -159,10 +184,8 @@ def paper_page(result: Reproduction) -> str:
         "## When to use it",
         readme.when_to_use,
         "## The evidence",
-        result_summary(result),
+        *evidence_section(result),
     ]
-    if others := [check for check in result.findings.checks if check.part is None]:
-        parts += ["### Other results", "These do not decide the verdict.", check_table(others)]
     if paper.real_speed:
         parts += ["### On real processes", paper.real_speed]
     parts += [

@@ -8,12 +8,12 @@ It consists of:
 - the fingerprint of each strategy that the README lists or a recipe trains, since the short form ends within a period.
   Of exact strategies other than `ddp`, it has only the options.
 
-It leaves out wording, such as titles, labels and sources, and the rules of `checks.py`, which apply when a record is
-read.
+It leaves out wording, such as titles, labels and sources.
 """
 
 import hashlib
 import math
+import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Set
 from dataclasses import astuple, fields, is_dataclass
@@ -49,8 +49,6 @@ from tests.conformance.cases import SPECIALIZED_TASKS
 MAX_TEXT_LENGTH = 70
 MAX_SHOWN_CHANGES = 20
 PROSE_FIELDS = {"source", "summary"}
-CLAIM_FIELDS = ("published", "margin", "low", "high", "tolerance")
-"""The numbers in a check's evidence that the experiment chooses."""
 
 
 def run_short_form(name: str) -> tuple[Reproduction, dict[str, float]]:
@@ -129,19 +127,14 @@ class RecordingLab(Lab):
 
     def note_findings(self, findings):
         """Note the results that depend on no seed. They cover cost models, which an experiment calls directly."""
-        for number, check in enumerate(findings.checks, 1):
-            self._wording.update([check.name, check.published, check.part, check.note, check.limitation])
-            roles = {"claimed": check.part, "inconclusive": check.limitation, "not testable": not check.is_testable}
-            for role, applies in roles.items():
-                if applies:
-                    self._note(f"check {number} is {role}", 1)
-            for name in CLAIM_FIELDS:
-                figures = getattr(check.evidence, name, None)
-                if figures is not None:
-                    for figure in figures if isinstance(figures, tuple) else [figures]:
-                        self._note(f"{name} of check {number}", figure)
-            if not check.seeds and check.value is not None:
-                self._note(f"value of check {number}", check.value)
+        for number, estimate in enumerate(findings.estimates, 1):
+            self._wording.update([estimate.name, estimate.published, estimate.note])
+            for figure in re.findall(r"\d+(?:\.\d+)?", estimate.published):
+                self._note(f"published figure of estimate {number}", float(figure))
+            if not estimate.seeds and estimate.value is not None:
+                self._note(f"value of estimate {number}", estimate.value)
+        if findings.headline and not findings.headline.seeds and findings.baseline.value is not None:
+            self._note("value of the baseline", findings.baseline.value)
         if self._num_methods:  # its plots show accuracies, which rounding makes jump
             return
         for number, plot in enumerate(findings.plots, 1):

@@ -4,7 +4,6 @@ Run it again after an interruption. Training uses all cores, or `OMP_NUM_THREADS
 """
 
 import argparse
-import json
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
@@ -20,6 +19,7 @@ from geartrain.papers.catalog import (
     find_paper,
     record_path,
     recorded_fingerprint,
+    recorded_result,
     run_experiment,
 )
 from geartrain.papers.readme import paper_names, read_readme
@@ -38,15 +38,17 @@ LOCKS = ROOT / "build" / "papers"
 
 
 def encode(result: Reproduction, fingerprint: Mapping[str, float]) -> bytes:
-    """Return the record, which leaves out the README's text and the answers that are derived when it is read."""
-    record = TypeAdapter(Reproduction).dump_python(result, mode="json", exclude={"name", "paper"})
+    """Return the record, which leaves out the README's text, and the means and intervals."""
+    record = TypeAdapter(Reproduction).dump_python(
+        result, mode="json", exclude={"name", "paper"}, exclude_defaults=True
+    )
     record["fingerprint"] = fingerprint
     return pretty_json(record)
 
 
 def expected_cost(name: str) -> tuple[bool, int]:
     """Return whether the paper trains, and for how many methods its last record searched the learning rate."""
-    num_tuned = len(json.loads(record_path(name).read_bytes())["lr_scales"]) if record_path(name).is_file() else 0
+    num_tuned = len(recorded_result(name).lr_scales) if record_path(name).is_file() else 0
     return read_readme(name).paper.trained is not None, num_tuned
 
 

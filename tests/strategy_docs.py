@@ -11,11 +11,10 @@ from collections.abc import Mapping
 from geartrain.cli.strategy_description import describe_strategy
 from geartrain.core.options.fields import option_types
 from geartrain.core.strategy import EFFECT_DESCRIPTIONS
-from geartrain.papers.catalog import recorded_verdicts
+from geartrain.papers.catalog import recorded_papers
 from geartrain.papers.result import Reproduction
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.docs.markdown import docstring_to_markdown, replace_block
-from tests.paper_docs import result_summary
 
 FOLDER = "reference/strategies"
 NEW_PAGE = """# `{name}`
@@ -34,7 +33,7 @@ def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
     """Return the up-to-date text of every page with a generated part. A new strategy gets a new page."""
     index = f"{FOLDER}/index.md"
     updated = {index: replace_block(pages[index], strategy_index())}
-    results = recorded_verdicts().results
+    results = recorded_papers().results
     for name in STRATEGY_REGISTRY:
         page = f"{FOLDER}/{name}.md"
         text = pages.get(page, NEW_PAGE.format(name=name))
@@ -77,17 +76,14 @@ def strategy_sections(name: str, results: list[Reproduction]) -> str:
         f"- If a worker fails: {info['lost worker']}",
         f"- With another number of workers: {info['resize']}",
     ]
-    experiments = []
-    for result in results:
-        link = f"[{result.paper.short_title}](../papers/{result.name}.md)"
-        experiments += [f"{link}, tested by `geartrain reproduce {result.name}`.", result_summary(result)]
+    papers = [f"- [{result.paper.short_title}](../papers/{result.name}.md)" for result in results]
     when_to_use = docstring_to_markdown(info["when to use"])
     sections = {
         "When to use it": "\n\n".join([when_to_use, "\n".join(support)]),
         "Algorithm": docstring_to_markdown(info["rule"]),
         "Cost": docstring_to_markdown(info["cost"]),
         "Options": "\n".join(options),
-        "The paper's result": "\n\n".join(experiments),
+        "Papers that study it": "\n".join(papers),
         "Source": f"{info['paper']}.\n\n`gt.{strategy_class.__name__}` is defined in `{source_path(strategy_class)}`.",
     }
     return "\n\n".join(f"## {heading}\n\n{text}" for heading, text in sections.items() if text)

@@ -146,7 +146,7 @@ def test_the_docs_stay_short():
 
 def test_every_paper_has_a_figure_and_every_figure_a_record():
     marked = {name for text in PAGES.values() for name in re.findall(r"<!-- figure: (\S+) -->", text)}
-    assert marked == {result.name for result in geartrain.recorded_verdicts().results}
+    assert marked == {result.name for result in geartrain.recorded_papers().results}
 
 
 def test_files_named_in_the_docs_exist():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.papers.readme import paper_folder, paper_names, read_readme
-from geartrain.papers.result import RecordedVerdicts, Reproduction
+from geartrain.papers.result import RecordedPapers, Reproduction
 
 if TYPE_CHECKING:
     from geartrain.papers.shared.lab import Lab
@@ -39,11 +39,11 @@ def find_paper(name: str) -> str:
         return spelled
     arxiv_number = re.search(r"\d+\.\d+", spelled)
     related = []
-    for result in recorded_verdicts().results:
+    for result in recorded_papers().results:
         if arxiv_number and arxiv_number[0] in re.findall(r"arXiv (\d+\.\d+)", result.paper.citation):
             return result.name
         uses_strategy = spelled.replace("-", "_") in result.paper.strategies
-        # The verdict on a survey that uses FSDP must not pass for one on FSDP's own paper.
+        # The result of a survey that uses FSDP must not pass for that of FSDP's own paper.
         if uses_strategy and result.name.startswith(spelled):
             return result.name
         if uses_strategy or spelled in re.findall(r"\w+", result.paper.short_title.lower()):
@@ -84,11 +84,11 @@ def run_experiment(name: str, lab: Lab) -> Reproduction:
     return Reproduction(name=name, paper=paper, findings=findings, lr_scales=lab.lr_scales)
 
 
-def recorded_verdicts() -> RecordedVerdicts:
+def recorded_papers() -> RecordedPapers:
     """Return the results that ship with geartrain, as `geartrain reproduce --list` shows them. This runs nothing.
 
     Example:
-        >>> len(recorded_verdicts().results)
+        >>> len(recorded_papers().results)
         42
     """
-    return RecordedVerdicts([recorded_result(name) for name in paper_names() if record_path(name).is_file()])
+    return RecordedPapers([recorded_result(name) for name in paper_names() if record_path(name).is_file()])

@@ -27,7 +27,7 @@ def reproduce(
         typer.Argument(metavar="[NAME]", help="The paper's name, arXiv number or link.", show_default=False),
     ] = None,
     show_list: Annotated[
-        bool, typer.Option("--list", help="Show the papers with their recorded verdicts, and run nothing.")
+        bool, typer.Option("--list", help="Show the papers with their recorded numbers, and run nothing.")
     ] = False,
     device: Annotated[
         str | None, typer.Option(metavar="NAME", help="Train on cpu, cuda or mps. (default: cpu)")
@@ -43,9 +43,9 @@ def reproduce(
     details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Test a paper's claim against its own baseline, and draw its figure.
+    """Repeat a paper's experiment, print our number beside the paper's, and draw the figure.
 
-    Exit code 0 whatever the verdict, 1 if a run failed or nothing could be saved, 2 if the request is invalid.
+    Exit code 0 whatever the numbers, 1 if a run failed or nothing could be saved, 2 if the request is invalid.
     """
     from geartrain.common.output_files import output_folder
     from geartrain.papers.catalog import find_paper
@@ -54,7 +54,7 @@ def reproduce(
     if show_list:
         if name is not None or device is not None or out is not None or overwrite:
             raise ConfigurationError("--list runs nothing; leave out NAME, --device, --out and --overwrite")
-        print_result(geartrain.recorded_verdicts(), as_json, details)
+        print_result(geartrain.recorded_papers(), as_json, details)
         return
     if name is None:
         raise ConfigurationError("give a paper, like `geartrain reproduce dear`; --list shows them all")

@@ -5,17 +5,12 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 from pydantic import TypeAdapter
 
 from geartrain.papers.shared.findings import PaperSetting
 
-Fidelity = Literal["matches outside code", "follows the paper's text", "our reading"]
-
 PAPERS_FOLDER = Path(__file__).parent
-
-_IS_GUESSED = {"the paper's": False, "recalled or chosen by us": True}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,9 +22,6 @@ class Readme:
         idea: A paragraph that explains the method.
         example: Markdown with the commands that train with the method, or that apply a study's idea.
         when_to_use: A paragraph on the jobs that the method suits, and its limits.
-        fidelity: How we know that our code is the paper's method.
-        outside_code: Whose code ours matches, and which part of it. The paper's tests compare it with their outputs.
-        matching_part: That part in a few words, for the table of papers.
         baselines: The other papers whose strategies this one is compared with. It may use no others.
         trained_methods, predicted_methods: Its own strategies on the leaderboard, each as a `RankedMethod.space`.
     """
@@ -38,9 +30,6 @@ class Readme:
     idea: str
     example: str
     when_to_use: str
-    fidelity: Fidelity
-    outside_code: str | None
-    matching_part: str | None
     baselines: tuple[str, ...]
     trained_methods: tuple[str, ...]
     predicted_methods: tuple[str, ...]
@@ -85,6 +74,7 @@ def _parse(text: str) -> Readme:
         "short_title": title.removeprefix("# "),
         "citation": _unwrap(citation),
         "topic": facts["Topic"],
+        "implemented": facts["Implemented"],
         "strategies": _quoted_names(facts.get("Strategies", "")),
         "claim": sections["Claim"],
         "claim_source": facts["Source of the claim"],
@@ -93,22 +83,15 @@ def _parse(text: str) -> Readme:
         "assumed": sections["What we assumed"],
         "differences": sections["Differences from the paper"],
         "based_on": sections["What we read"],
-        "guessed_setting": _IS_GUESSED[facts["Setting"]],
+        "setting": facts["Setting"],
         "real_speed": sections.get("On real processes"),
+        "outside_code": sections.get("Outside code"),
     }
-    outside_code = None
-    matching_part = None
-    if facts["Fidelity"] == "matches outside code":
-        outside_code = sections["Outside code"].removeprefix("Ours matches ").removesuffix(".")
-        matching_part = facts["Matching part"]
     readme = {
         "paper": paper,
         "idea": sections["The idea"],
         "example": sections["Try it"],
         "when_to_use": sections["When to use it"],
-        "fidelity": facts["Fidelity"],
-        "outside_code": outside_code,
-        "matching_part": matching_part,
         "baselines": _quoted_names(facts.get("Baselines from other papers", "")),
         "trained_methods": _quoted_names(facts.get("Trained on the leaderboard", "")),
         "predicted_methods": _quoted_names(facts.get("On the leaderboard", "")),

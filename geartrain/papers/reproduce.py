@@ -11,24 +11,24 @@ def reproduce(name: str, *, device: str | None = None, progress: ProgressOption 
     """Test the claim of one of the 42 papers, in its own setting as far as we know it.
 
     Step times come from a simulation of the paper's full-size job, and learning from a real, smaller task. The method
-    is compared with the paper's own baseline; `when_to_use` says which jobs it suits. Training repeats three or
+    is compared with the paper's own baseline and with the nearest simple one. Training repeats three or
     more seeds at the recorded learning rates, which can take over 20 minutes on one core.
 
     Args:
-        name: A name that `recorded_verdicts` lists, such as "dear", or the paper's arXiv number or link.
+        name: A name that `recorded_papers` lists, such as "dear", or the paper's arXiv number or link.
         device: Where to train: "cpu", "cuda" or "mps". Step times are simulated on any device.
         progress: See `geartrain.compare`.
 
     Returns:
-        The fidelity, the effect and their evidence. `save(folder)` writes them with the figure.
+        Our number, the paper's and the baseline's. `save(folder)` writes them with the figure.
 
     Raises:
         UnknownNameError: If there is no such paper.
         ConfigurationError: If there is no such device.
 
     Example:
-        >>> reproduce("ampnet").effect  # doctest: +SKIP
-        'seen'
+        >>> reproduce("stanza").row()["basis"]  # doctest: +SKIP
+        'predicted'
     """
     name = find_paper(name)
     # These import PyTorch, which a mistyped name should not wait for.

@@ -37,7 +37,7 @@ FUNCTIONS = {
     "status": ["status"],
     "doctor": ["doctor", "self_test"],
     "predict": ["predict"],
-    "reproduce": ["reproduce", "recorded_verdicts"],
+    "reproduce": ["reproduce", "recorded_papers"],
     "train": ["train", "train_many"],
 }
 """The functions that each command calls, one in each of its modes."""

@@ -2,6 +2,7 @@
 
 import copy
 import json
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -12,14 +13,13 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import UnknownNameError
 from geartrain.papers.catalog import find_paper, recorded_result
-from geartrain.papers.shared.checks import claimed, gain, inconclusive, needs_hardware, needs_software
 from tests.cli.calls import run_cli
 
 
 @pytest.fixture
 def lengths(monkeypatch):
     """Make `stanza` return its recorded findings, and return the lengths that it is run with."""
-    (recorded,) = (result for result in gt.recorded_verdicts().results if result.name == "stanza")
+    (recorded,) = (result for result in gt.recorded_papers().results if result.name == "stanza")
     seen = []
 
     def run(lab):
@@ -30,13 +30,13 @@ def lengths(monkeypatch):
     return seen
 
 
-def test_prints_the_verdict_first_and_writes_a_figure_each_time(lengths, workdir, capsys):
+def test_prints_the_row_first_and_writes_a_figure_each_time(lengths, workdir, capsys):
     for _ in range(2):
         code, out, _ = run_cli(capsys, "reproduce", "stanza")
-        assert code == 0 and recorded_result("stanza").effect in out.splitlines()[0]
+        assert code == 0 and re.findall(r"([\d.]+)x", out.splitlines()[0]) == ["21", "13.9", "7.6"]
     assert lengths == ["default", "default"]
     folder = workdir / "runs" / "reproduce-stanza"
-    assert json.loads((folder / "reproduction.json").read_text())["effect"] == recorded_result("stanza").effect
+    assert json.loads((folder / "reproduction.json").read_text()).items() >= recorded_result("stanza").row().items()
     assert (folder / "figure.svg").read_text().startswith("<svg")
     assert (folder / "figure.pdf").read_bytes().startswith(b"%PDF")
 
@@ -89,45 +89,14 @@ def test_papers_are_found_by_their_arxiv_numbers():
         find_paper("2007.0510")
 
 
-SEEN = gain("gain", 2.0, 2.0)
-SMALLER = gain("gain", 1.2, 2.0)
-NOT_SEEN = gain("gain", 1.0, 2.0)
-UNTESTED = needs_hardware("gain", "5x", "an IPU")
+def test_a_headline_needs_a_baseline():
+    with pytest.raises(ValueError, match="baseline"):
+        replace(recorded_result("stanza").findings, baseline=None)
 
 
-def result_with(checks):
-    recorded = gt.recorded_verdicts().results[0]
-    return replace(recorded, findings=replace(recorded.findings, checks=checks))
-
-
-@pytest.mark.parametrize(
-    ("speed", "accuracy", "effect", "parts"),
-    [
-        (SEEN, SEEN, "seen", []),
-        (SEEN, NOT_SEEN, "not seen", ["accuracy"]),
-        (SMALLER, NOT_SEEN, "not seen", ["accuracy"]),
-        (NOT_SEEN, NOT_SEEN, "not seen", ["speed", "accuracy"]),
-        (SEEN, inconclusive(NOT_SEEN, "too short"), "inconclusive", ["accuracy"]),
-        (NOT_SEEN, inconclusive(SEEN, "too short"), "not seen", ["speed"]),
-        (gain("gain", 4.48, 1.34), SEEN, "larger than published", ["speed"]),
-        (UNTESTED, SEEN, "not testable here", ["speed"]),
-        (UNTESTED, SMALLER, "smaller than published", ["accuracy"]),
-        (needs_software(NOT_SEEN, "Horovod"), SEEN, "not testable here", ["speed"]),
-        (needs_software(SEEN, "Horovod"), SEEN, "not testable here", ["speed"]),
-    ],
-)
-def test_the_weakest_part_of_the_claim_decides(speed, accuracy, effect, parts):
-    result = result_with([NOT_SEEN, claimed("speed", speed), claimed("accuracy", accuracy), SEEN])
-    assert (result.effect, result.weakest_parts) == (effect, parts)
-    assert all(part in result.headline for part in parts)
-
-
-def test_an_experiment_must_declare_the_parts_of_its_claim():
-    with pytest.raises(ValueError, match="claimed"):
-        result_with([SEEN])
-
-
-def test_list_has_42_verdicts_and_needs_no_pytorch():
+def test_list_has_42_rows_and_needs_no_pytorch():
     program = "import sys; sys.modules['torch'] = None; from geartrain.cli.main import main; main(sys.argv[1:])"
     done = subprocess.run([sys.executable, "-c", program, "reproduce", "--list", "--json"], capture_output=True)
-    assert len(json.loads(done.stdout)) == 42, done.stderr
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == gt.recorded_papers().records()
+    assert len(json.loads(done.stdout)) == 42

@@ -1,5 +1,7 @@
 """An experiment that emulates a network must finish where that is not possible."""
 
+import pytest
+
 from geartrain.common.errors import ConfigurationError
 from geartrain.papers.catalog import run_experiment
 from geartrain.papers.shared.lab import Lab
@@ -17,7 +19,7 @@ def test_ps_p2p_ring_says_that_the_emulation_did_not_run(monkeypatch):
 
     monkeypatch.setattr(supervisor_client, "get_network_supervisor", refuse)
     result = run_experiment("ps-p2p-ring", SmallLab("default"))
-    emulated = result.findings.checks[-1]
-    assert emulated.effect == "not testable here" and "no namespaces" in emulated.measured
-    assert result.effect == "seen"
-    assert result.findings.seeds == 0 and len(result.findings.plots) == 1
+    findings = result.findings
+    assert findings.others[-1].value is None and "no namespaces" in findings.others[-1].note
+    assert (findings.basis, findings.headline.seeds, len(findings.plots)) == ("predicted", 0, 1)
+    assert findings.headline.value == pytest.approx(4, rel=0.01)  # A server moves 4 models, and a ring of two 1.

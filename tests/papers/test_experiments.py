@@ -7,11 +7,9 @@ from dataclasses import replace
 import pytest
 
 import geartrain as gt
-from geartrain.papers import readme
-from geartrain.papers.catalog import record_path, recorded_fingerprint, recorded_verdicts
+from geartrain.papers.catalog import record_path, recorded_fingerprint, recorded_papers
 from geartrain.papers.readme import paper_names
 from geartrain.papers.result import Reproduction
-from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.simulator.progress_display import make_progress
 from geartrain.strategies import STRATEGY_REGISTRY
@@ -21,7 +19,7 @@ from tests.paper_records import encode
 from tests.papers.outside.recorded import outputs_path
 from tests.run_results import make_result
 
-RECORDED = {result.name: result for result in recorded_verdicts().results}
+RECORDED = {result.name: result for result in recorded_papers().results}
 
 
 def test_42_papers_are_recorded():
@@ -35,38 +33,64 @@ def test_recorded_result_is_current_and_complete(name):
     assert encode(result, recorded_fingerprint(name)) == record_path(name).read_bytes()
     assert set(result.paper.strategies) <= set(STRATEGY_REGISTRY)
     assert max(map(len, result.details().splitlines())) <= 80
+    assert len(str(result).splitlines()) <= 20
     chart = result.plot().chart.to_dict(validate=False)
-    subtitle = " ".join(chart["title"]["subtitle"])
-    assert chart["vconcat"] and subtitle.startswith(result.effect_with_scope)
-    check = result.findings.weakest_check
-    assert check.published == UNQUANTIFIED_GAIN or check.published in subtitle
+    assert chart["vconcat"] and result.findings.basis in chart["title"]["subtitle"][0]
+    assert all(estimate.seeds != 1 for estimate in result.findings.estimates)
 
 
-def test_fidelity_changes_without_a_new_record(monkeypatch, tmp_path):
-    result = RECORDED["gear-training"]
-    assert result.as_json()["fidelity"] == "our reading"
-    text = (readme.paper_folder(result.name) / "README.md").read_text(encoding="utf-8")
-    text = text.replace("Fidelity: our reading", "Fidelity: matches outside code\n- Matching part: gears only")
-    monkeypatch.setattr(readme, "PAPERS_FOLDER", tmp_path)
-    changed = tmp_path / "gear_training" / "README.md"
-    changed.parent.mkdir()
-    changed.write_text(text, encoding="utf-8")
-    with pytest.raises(ValueError, match="Outside code"):
-        result.as_json()
-    changed.write_text(text + "\n## Outside code\n\nOurs matches Gearbox.\n", encoding="utf-8")
-    assert result.as_json()["fidelity"] == "matches outside code"
-    assert "Gearbox" in str(result.details())
-    assert result.fidelity_with_part == "matches outside code: gears only"
+# Ours, the nearest simple baseline's, and the basis. After regenerating a record, check its page and update this.
+ROWS = {
+    "abs-sgd": (1.36, 1, "simulated"),
+    "ad-psgd-spectral": (1.05, 1.05, "measured"),
+    "adascale": (0.883, 0.554, "measured"),
+    "ampnet": (1.49, 1, "simulated"),
+    "apam": (10, 9.61, "predicted"),
+    "cocod-sgd": (2.25, 2.28, "simulated"),
+    "dasgd": (99.5, 93.6, "predicted"),
+    "daso": (0.996, 1, "predicted"),
+    "dear": (1.2, 1.09, "predicted"),
+    "distgnn": (52.3, 1, "simulated"),
+    "dpsgd-hybrid": (2.45, 2.88, "simulated"),
+    "dreamddp": (2.5, 2.33, "simulated"),
+    "dt-fm": (2.03, 1.29, "predicted"),
+    "galvatron": (5.45, 5.42, "predicted"),
+    "gear-training": (2.96, 2.03, "simulated"),
+    "gen-async": (0.885, 0.887, "measured"),
+    "gossipfl": (1.5, 1.86, "simulated"),
+    "hybridsgd": (4.85, 2.13, "predicted"),
+    "kaldi-ng-sgd": (2.48, 0, "predicted"),
+    "manycore-snn": (0.712, 1, "simulated"),
+    "msann": (4.57, 3.5, "measured"),
+    "msfusion": (1.72, 2.53, "measured"),
+    "one-weird-trick": (7.28, 7.79, "predicted"),
+    "osdp": (1.84, 2.49, "predicted"),
+    "paro": (1.23, 1.19, "predicted"),
+    "pbox": (1.66, 1.15, "predicted"),
+    "pc-asgd": (1.38, 1.38, "measured"),
+    "ps-p2p-ring": (8.15, 8.35, "measured"),
+    "sasg": (1.13, 1.01, "measured"),
+    "spp": (2.95, 2.94, "predicted"),
+    "stanza": (21, 7.6, "predicted"),
+    "streams": (1.52, 1.49, "simulated"),
+    "switchml": (1.91, 1, "predicted"),
+    "symsgd": (6.9, 2.66, "simulated"),
+}
+
+
+@pytest.mark.parametrize("name", paper_names())
+def test_row_has_the_expected_values(name):
+    row = RECORDED[name].row()
+    *values, basis = ROWS.get(name, (None, None, "predicted"))  # The others are studies.
+    assert row["basis"] == basis
+    assert (row["value"], row["baseline_value"]) == (pytest.approx(values, rel=0.005) if name in ROWS else (None, None))
+    if row["seeds"]:
+        assert row["low"] < row["value"] < row["high"]
 
 
 def test_papers_claim_a_match_only_with_recorded_outputs():
-    matching = {name for name, result in RECORDED.items() if result.fidelity == "matches outside code"}
+    matching = {name for name, result in RECORDED.items() if result.paper.outside_code}
     assert matching == {name for name in RECORDED if outputs_path(name.replace("-", "_")).is_file()}
-
-
-def test_no_verdict_rests_on_one_seed():
-    for result in RECORDED.values():
-        assert all(check.seeds != 1 or check.limitation for check in result.findings.claimed_checks), result.name
 
 
 def test_progress_claims_no_total(capsys):
@@ -89,15 +113,24 @@ def test_short_form_runs_and_has_the_recorded_fingerprint(name):
         pytest.fail(changes, pytrace=False)
 
 
+def compared_estimates(findings):
+    return [findings.headline] if findings.headline else findings.others
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", paper_names())
-def test_command_gives_the_recorded_verdict(name, tmp_path, capsys):
+def test_command_gives_the_recorded_row(name, tmp_path, capsys):
     code, out, _ = run_cli(capsys, "reproduce", name, "--json", "--out", str(tmp_path))
     assert code == 0
     rerun = Reproduction.from_json(out).findings
-    for check, recorded in zip(rerun.claimed_checks, RECORDED[name].findings.claimed_checks, strict=True):
-        assert check.effect == recorded.effect, check.name
+    recorded = RECORDED[name].findings
+    assert rerun.basis == recorded.basis
+    for ours, theirs in zip(compared_estimates(rerun), compared_estimates(recorded), strict=True):
+        if theirs.seeds:  # Another processor rounds differently, which acts like other seeds.
+            assert ours.interval.low <= theirs.interval.high and theirs.interval.low <= ours.interval.high, ours.name
+        else:
+            assert ours.value == pytest.approx(theirs.value, rel=0.01), ours.name
     assert (tmp_path / "figure.svg").stat().st_size > 1000
 
 

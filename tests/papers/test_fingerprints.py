@@ -82,7 +82,7 @@ def test_refactoring_wording_and_rules_keep_the_fingerprint(tmp_path):
         (DASGD_EXPERIMENT, '"S-SGD"', '"synchronous SGD"'),
         (DASGD_EXPERIMENT, "the authors", "its authors"),
         (DASGD_EXPERIMENT, "An MLP", "A perceptron"),
-        ("papers/shared/checks.py", "MIN_GAIN = 1.05", "MIN_GAIN = 1.1"),
+        ("papers/shared/intervals.py", "MIN_GAIN = 1.05", "MIN_GAIN = 1.1"),
         (DASGD_EXPERIMENT, "OneCycle", "TriangularSchedule"),
         (DASGD_EXPERIMENT, "samples=50 * MNIST_EPOCH", "samples=(EPOCHS := 50) * MNIST_EPOCH"),
     ]

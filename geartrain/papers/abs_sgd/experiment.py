@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 from statistics import fmean
 
 from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.papers.shared.checks import claimed, format_ratios, gain, speedups, within
 from geartrain.papers.shared.cifar_models import cifar_resnet18
+from geartrain.papers.shared.estimates import (
+    amount,
+    format_ratios,
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -75,12 +79,10 @@ def run(lab: Lab) -> Findings:
 
     headers = ["speeds", "ABS-SGD's batch", "S-SGD [ms]", "speedup"]
     return Findings(
-        checks=[
-            claimed(
-                "speed", gain(f"speedup over synchronous SGD in {outcome.measure}", mean_ratios, PUBLISHED_SPEEDUP)
-            ),
-            within("share of the time that the GPUs compute, on the worst cluster", least_busy, 90, math.inf, "%"),
-        ],
+        basis="simulated",
+        headline=ratio(f"speedup over synchronous SGD in {outcome.measure}", mean_ratios, PUBLISHED_SPEEDUP),
+        baseline=ratio("synchronous SGD, with its better split of the batch", 1.0),
+        others=[amount("share of the time that the GPUs compute, on the worst cluster", least_busy, "%", "full use")],
         tables=[ResultTable("Clusters 1 to 3", headers, rows), *outcome.tables()],
         plots=[outcome.plot()],
     )

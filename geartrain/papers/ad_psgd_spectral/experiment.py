@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import math
-
-from geartrain.papers.shared.checks import agreement, claimed, speedups, within
+from geartrain.papers.shared.estimates import (
+    amount,
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -40,24 +42,25 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Train on both rings and with delay-by-one for the same epochs, and time the speech model."""
-    lab.use_seeds(8)  # With three, the verdict differed between processors.
+    lab.use_seeds(8)  # With three, the result differed between processors.
     outcome = run_recipe(lab, RECIPE)
     outcome.set_target_below(OURS, "exact")
     job = _full_size(lab.pick(short=4, default=RECIPE.workers))
     outcome.time_steps(lab, job, steps=4)
     larger = lab.simulate(_full_size(2 * job.workers), RECIPE.methods[DELAY_BY_ONE].strategy, steps=4)
     hours = [SEQUENCES / BATCH * step_time / 3600 for step_time in (outcome.step_times[OURS], larger.step_time)]
-    error_ratios = speedups(outcome.runs["fixed ring"].errors, outcome.runs[OURS].errors)
+    fixed = outcome.runs["fixed ring"].errors
     return Findings(
-        checks=[
-            claimed(
-                "convergence",
-                within("final error on a fixed ring over that on a random ring", error_ratios, 1, math.inf),
-            ),
-            outcome.check_accuracy(OURS, "exact"),
-            outcome.check_accuracy(DELAY_BY_ONE, "exact"),
-            agreement("hours for the speech model on 64 GPUs", hours[:1], [PUBLISHED_HOURS[64]], 0.25),
-            agreement("hours with delay-by-one on 128 GPUs", hours[1:], [PUBLISHED_HOURS[128]], 0.25),
+        basis="measured",
+        headline=ratio(
+            "final error on a fixed ring over that on a random ring", speedups(fixed, outcome.runs[OURS].errors)
+        ),
+        baseline=ratio("exact all-reduce", speedups(fixed, outcome.runs["exact"].errors)),
+        others=[
+            outcome.quality(OURS, "exact"),
+            outcome.quality(DELAY_BY_ONE, "exact"),
+            amount("hours for the speech model on 64 GPUs", hours[0], published=f"{PUBLISHED_HOURS[64]}"),
+            amount("hours with delay-by-one on 128 GPUs", hours[1], published=f"{PUBLISHED_HOURS[128]}"),
         ],
         tables=outcome.tables(),
         plots=[outcome.plot()],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import claimed, parity
+from geartrain.papers.shared.estimates import amount, paired
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, Decay, ImageTask
 from geartrain.papers.shared.lab import Lab
@@ -29,7 +29,7 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Tune the small batch, and scale it in both ways. The claim is that this needs no further tuning."""
-    lab.use_seeds(8)  # Linear scaling is unstable, so with three the verdict differed between reruns.
+    lab.use_seeds(8)  # Linear scaling is unstable, so with three the result differed between reruns.
     outcome = run_recipe(lab, RECIPE)
     recipe = outcome.recipe
     assert isinstance(recipe.task, ImageTask)
@@ -48,13 +48,17 @@ def run(lab: Lab) -> Findings:
 
     # A run that diverged counts as guessing one of the ten classes.
     linear = [0.1 if math.isnan(accuracy) else accuracy for accuracy in outcome.runs[f"linear x{largest}"].metrics]
-    name = f"final accuracy of {ours} against linear x{largest}"
-    lead = parity(name, outcome.runs[ours].metrics, linear, -0.02, lower_is_better=False)
-    checks = [claimed("accuracy", outcome.check_accuracy(ours, SMALL))]
-    checks += [outcome.check_accuracy(f"AdaScale x{scale}", SMALL) for scale in scales if scale != largest]
-    checks.append(claimed("lead over linear scaling", lead))
-
-    return Findings(checks=checks, tables=outcome.tables(), plots=[outcome.plot()])
+    accuracies = outcome.runs[ours].metrics
+    others = [outcome.quality(f"AdaScale x{scale}", SMALL) for scale in scales]
+    others.append(paired(f"final accuracy of {ours} against linear x{largest}", accuracies, linear))
+    return Findings(
+        basis="measured",
+        headline=amount(f"final accuracy with {largest} times the batch", accuracies, published="no loss"),
+        baseline=amount("linear scaling with warm-up", linear),
+        others=others,
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
+    )
 
 
 def _linear_scaling(task: ImageTask, scale: int) -> Method:

@@ -5,10 +5,9 @@ This model is small enough to train at its full size, so the same simulated runs
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import claimed, gain, inconclusive, within
+from geartrain.papers.shared.estimates import amount, ratio
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageClassifier, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -20,7 +19,7 @@ from geartrain.simulator.cluster.spec import LinkSpec, NodeGroup, Star
 from geartrain.simulator.models.tracing.tracer import task_workload
 
 WORKERS = 4
-MAX_STEP_RATIO = 1.3
+PUBLISHED_THROUGHPUT = 3  # in the authors' talk of June 2017, where an epoch learns about as much
 
 # Cores of a 2017 Xeon, which pass messages through shared memory. The figures are our choice.
 CORE = Device(name="core", flops={"fp32": 50e9}, memory=2**33, memory_bandwidth=10e9, source="chosen")
@@ -46,8 +45,6 @@ RECIPE = PaperRecipe(
     sources=Sources(model="recalled", baselines="the abstract", figures="none in the abstract"),
 )
 
-OUR_LIMIT = "the paper only says that the epochs are similar, so the limit is ours"
-
 
 def run(lab: Lab) -> Findings:
     """Train with one minibatch in flight and with four."""
@@ -59,13 +56,15 @@ def run(lab: Lab) -> Findings:
     times = {"AMPNet": outcome.runs["AMPNet"].step_time, "synchronous": synchronous.step_time(job)}
     outcome.step_times = times
     relative_steps = outcome.sample_ratios("synchronous", "AMPNet")
+    speedup = times["synchronous"] / times["AMPNet"]
+    note = "it needs more steps than synchronous training, unlike the authors'"
     return Findings(
-        checks=[
-            claimed("speed", outcome.check_speedup(lab, "AMPNet", "synchronous", None)),
-            inconclusive(
-                within("steps, relative to synchronous training", relative_steps, -math.inf, MAX_STEP_RATIO), OUR_LIMIT
-            ),
-            gain("throughput, relative to synchronous training", times["synchronous"] / times["AMPNet"], None),
+        basis="simulated",
+        headline=outcome.speedup(lab, "AMPNet", "synchronous", f"{PUBLISHED_THROUGHPUT}x in throughput", note),
+        baseline=ratio("one minibatch in flight", 1.0),
+        others=[
+            amount("steps, relative to synchronous training", relative_steps, published="similar"),
+            ratio("throughput, relative to synchronous training", speedup, PUBLISHED_THROUGHPUT),
         ],
         tables=outcome.tables(),
         plots=[outcome.plot()],

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import agreement, claimed, gain, inconclusive
 from geartrain.papers.shared.cpu_clusters import xeon_machines
+from geartrain.papers.shared.estimates import (
+    agreement,
+    ratio,
+)
 from geartrain.papers.shared.findings import Findings, LinePlot
 from geartrain.papers.shared.image_task import CONSTANT, MNIST_EPOCH, ImageClassifier, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -80,14 +83,17 @@ def run(lab: Lab) -> Findings:
     outcome.step_times["shared memory"] = _step_time(lab, shared_job, SHARED_APAM)
     lines = {"the authors'": list(PUBLISHED_SPEEDUPS.items()), "ours": list(ours.items())}
     scaling = LinePlot("An epoch of LeNet-5", ChartAxis(title="workers"), ChartAxis(title="speedup"), lines)
+    note = "after equal epochs, it is less accurate than one worker"
     return Findings(
-        checks=[
-            claimed("speed", gain("speedup of an epoch on 10 workers", ours[workers], PUBLISHED_SPEEDUPS[10])),
-            claimed("accuracy", inconclusive(outcome.check_accuracy("APAM", "1 worker"), TOO_SHORT)),
+        basis="predicted",
+        headline=ratio("speedup of an epoch on 10 workers", ours[workers], PUBLISHED_SPEEDUPS[10], note),
+        baseline=ratio("DDP", _ddp_speedup(lab, workers)),
+        others=[
+            outcome.quality("APAM", "1 worker", TOO_SHORT),
             agreement("speedups of an epoch on 2 to 20 workers", list(ours.values()), published, 0.25),
-            gain("speedup of an epoch over synchronous AMSGrad", over_synchronous, PUBLISHED_OVER_SYNCHRONOUS),
-            gain("speedup of an epoch on 32 cores in shared memory", shared[max(shared)], published_shared[-1]),
-            inconclusive(outcome.check_accuracy("shared memory", "1 worker"), TOO_SHORT),
+            ratio("speedup of an epoch over synchronous AMSGrad", over_synchronous, PUBLISHED_OVER_SYNCHRONOUS),
+            ratio("speedup of an epoch on 32 cores in shared memory", shared[max(shared)], published_shared[-1]),
+            outcome.quality("shared memory", "1 worker", TOO_SHORT),
             agreement("speedups on 2 to 32 cores in shared memory", list(shared.values()), published_shared, 0.25),
         ],
         tables=outcome.tables(),
@@ -108,6 +114,12 @@ def _full_size(workload: Workload, local_batch: int, throughput: float, workers:
 
 def _step_time(lab: Lab, job: FullSizeJob, strategy: str) -> float:
     return lab.simulate(job, strategy, steps=lab.pick(short=2, default=12)).step_time
+
+
+def _ddp_speedup(lab: Lab, workers: int) -> float:
+    """Return the speedup of an epoch with synchronous all-reduces, over one worker without a master."""
+    job = _full_size(LENET, LENET_BATCH, LENET_THROUGHPUT, workers)
+    return workers * lab.simulate(job.alone(), "single").step_time / lab.simulate(job, "ddp").step_time
 
 
 def _lenet_step_times(lab: Lab, counts: list[int]) -> dict[int, float]:

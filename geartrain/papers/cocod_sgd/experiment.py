@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import claimed, gain
 from geartrain.papers.shared.cifar_models import cifar_resnet18, cifar_vgg16
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -41,7 +44,7 @@ CLUSTER = changed_cluster(
 
 def run(lab: Lab) -> Findings:
     """Train the four methods, and time them for both models."""
-    lab.use_seeds(8)  # With three, the verdict differed between reruns.
+    lab.use_seeds(8)  # With three, the result differed between reruns.
     outcome = run_recipe(lab, RECIPE)
     workers = lab.pick(short=2, default=WORKERS)
     jobs = {}
@@ -56,13 +59,15 @@ def run(lab: Lab) -> Findings:
     model = max(jobs, key=lambda name: times[name]["S-SGD"] / times[name][OURS])
     outcome.step_times = times[model]
     return Findings(
-        checks=[
-            claimed("speed", outcome.check_speedup(lab, OURS, "S-SGD", PUBLISHED_SPEEDUPS)),
-            claimed("accuracy", outcome.check_accuracy_in_equal_time(lab, OURS, "S-SGD")),
-            outcome.check_speedup(lab, OURS, "Pipe-SGD", None),
-            outcome.check_speedup(lab, OURS, "local SGD", None),
-            gain("speedup of a step on unequal GPUs by proportional batches", _split_gain(lab, jobs[model]), None),
+        basis="simulated",
+        headline=outcome.speedup(lab, OURS, "S-SGD", PUBLISHED_SPEEDUPS),
+        others=[
+            outcome.quality_in_equal_time(lab, OURS, "S-SGD"),
+            outcome.speedup(lab, OURS, "Pipe-SGD"),
+            outcome.speedup(lab, OURS, "local SGD"),
+            ratio("speedup of a step on unequal GPUs by proportional batches", _split_gain(lab, jobs[model])),
         ],
+        baseline=ratio("local SGD", speedups(outcome.seconds("S-SGD"), outcome.seconds("local SGD"))),
         tables=[ResultTable(f"Step time [ms]; {model} counts", ["model", *RECIPE.methods], rows), *outcome.tables()],
         plots=[outcome.plot()],
     )

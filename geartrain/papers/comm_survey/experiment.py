@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 
-from geartrain.papers.shared.checks import claimed, gain, inconclusive
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.hkbu_cluster import GPUS_PER_NODE, MODELS, NETWORKS, Interconnect, hkbu_job
 from geartrain.papers.shared.lab import Lab
@@ -74,16 +74,16 @@ def run(lab: Lab) -> Findings:
     held_out = [figure for figure in figures if not figure.fitted]
     published = {figure: figure.published for figure in figures}
 
-    checks = []
+    estimates = []
     for bert in ("BERT-Base", "BERT-Large"):
         ours = _best_speedup(predicted, "ResNet-50") / _best_speedup(predicted, bert)
         theirs = _best_speedup(published, "ResNet-50") / _best_speedup(published, bert)
         name = f"ResNet-50's scaling efficiency over {bert}'s on 32 GPUs with InfiniBand"
-        check = gain(name, ours, round(theirs, 2))
-        checks.append(claimed("scaling", inconclusive(check, "our network is fitted to the paper's own results")))
-    checks.append(gain("speedup of MG-WFBP over one all-reduce, ResNet-50 at 10 Gbit/s", bulk / merged, 1.4))
+        estimates.append(ratio(name, ours, round(theirs, 2), "our network is fitted to the paper's own results"))
+    estimates.append(ratio("speedup of MG-WFBP over one all-reduce, ResNet-50 at 10 Gbit/s", bulk / merged, 1.4))
     return Findings(
-        checks=checks,
+        basis="predicted",
+        others=estimates,
         tables=[_error_table(held_out, predicted)],
         plots=[_scaling_plot(predicted)],
     )

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
-from geartrain.papers.shared.checks import claimed, within
+from geartrain.papers.shared.estimates import amount
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -66,13 +65,12 @@ def run(lab: Lab) -> Findings:
     outcome.time_steps(lab, job)
     workers_axis = ChartAxis(title="GPUs", log=True, ticks=WORKER_COUNTS)
     return Findings(
-        checks=[
-            claimed("scaling", within(f"hidden communication on {workers} GPUs", hidden, 99, math.inf, "%")),
-            claimed(
-                "scaling",
-                within(f"scaling efficiency on {workers} GPUs", efficiencies["DaSGD"][-1][1], 95, math.inf, "%"),
-            ),
-            claimed("accuracy", outcome.check_accuracy("DaSGD", "S-SGD")),
+        basis="predicted",
+        headline=amount(f"scaling efficiency on {workers} GPUs", efficiencies["DaSGD"][-1][1], "%", "linear"),
+        baseline=amount("DDP without overlap", efficiencies["S-SGD"][-1][1], "%"),
+        others=[
+            amount(f"hidden communication on {workers} GPUs", hidden, "%", "all"),
+            outcome.quality("DaSGD", "S-SGD"),
         ],
         tables=[
             ResultTable("Step time", ["GPUs", "S-SGD [ms]", "DaSGD [ms]", "of which exposed [ms]"], rows),

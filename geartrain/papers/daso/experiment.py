@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from geartrain.papers.shared.checks import claimed, gain, needs_software
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -83,13 +83,14 @@ def run(lab: Lab) -> Findings:
         bars[f"{label}, baseline"] = step.baseline
         bars[f"{label}, DASO"] = step.daso
     name = "speedup over overlapped all-reduces"
-    for_resnet = gain(f"{name} for ResNet-50", speedup, PUBLISHED_SPEEDUP)
-    for_segmentation = gain(f"{name} for HRNet-OCR", segmentation.speedup, PUBLISHED_SEGMENTATION_SPEEDUP)
+    note = "we do not model Horovod's overheads"
     return Findings(
-        checks=[
-            needs_software(for_resnet, "Horovod"),
-            claimed("speed", needs_software(for_segmentation, "Horovod")),
-            claimed("accuracy", outcome.check_accuracy("DASO", "S-SGD")),
+        basis="predicted",
+        headline=ratio(f"{name} for HRNet-OCR", segmentation.speedup, PUBLISHED_SEGMENTATION_SPEEDUP, note),
+        baseline=ratio("DDP", 1.0),
+        others=[
+            ratio(f"{name} for ResNet-50", speedup, PUBLISHED_SPEEDUP, note),
+            outcome.quality("DASO", "S-SGD"),
         ],
         tables=[
             _table("Step time of ResNet-50", times),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import claimed, gain, inconclusive
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.hkbu_cluster import MODELS, NETWORKS, hkbu_job
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -35,14 +35,13 @@ def run(lab: Lab) -> Findings:
             strategies = {**BASELINES, "DeAR": _tuned_dear(job)}
             times[network, model] = {name: lab.simulate(job, text).step_time for name, text in strategies.items()}
 
-    checks = {}
+    largest = {}
+    with_ddp = {}
     for network, published in PUBLISHED_GAINS.items():
-        largest = max(
-            times[network, model][name] / times[network, model]["DeAR"] for model in models for name in BASELINES
-        )
+        best = max((times[network, model] for model in models), key=lambda case: _slowest(case) / case["DeAR"])
         name = f"largest speedup over a baseline with {len(models)} of the 5 models, {network}"
-        checks[network] = gain(name, largest, published)
-    headline = inconclusive(checks["10GbE"], "the largest gain may be that of a model that we lack")
+        largest[network] = ratio(name, _slowest(best) / best["DeAR"], published)
+        with_ddp[network] = _slowest(best) / min(best["DDP"], best["Horovod"])
     rows = []
     bars = {}
     for (network, model), by_method in times.items():
@@ -50,10 +49,17 @@ def run(lab: Lab) -> Findings:
         if network == "10GbE":
             bars.update({f"{model}, {name}": seconds for name, seconds in by_method.items()})
     return Findings(
-        checks=[claimed("speed", headline), checks["InfiniBand"]],
+        basis="predicted",
+        headline=replace(largest["10GbE"], note="the largest gain may be that of a model that we lack"),
+        baseline=ratio("DDP with its better bucket size", with_ddp["10GbE"]),
+        others=[largest["InfiniBand"]],
         tables=[ResultTable("Step time [ms]", ["model, network", *BASELINES, "DeAR"], rows)],
         plots=[BarPlot("Step time on 64 GPUs at 10 Gbit/s", ChartAxis(title="step time", quantity="time"), bars)],
     )
+
+
+def _slowest(step_times: dict[str, float]) -> float:
+    return max(step_times[name] for name in BASELINES)
 
 
 def _tuned_dear(job: FullSizeJob) -> str:

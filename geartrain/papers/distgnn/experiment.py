@@ -14,8 +14,8 @@ import torch
 
 from geartrain.papers.distgnn.cache_blocking import BlockedSum
 from geartrain.papers.distgnn.method import DistGNN
-from geartrain.papers.shared.checks import claimed, gain, needs_hardware, needs_software
 from geartrain.papers.shared.cpu_clusters import cpu_cluster
+from geartrain.papers.shared.estimates import ratio, unmeasured
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.graph.message_passing import NeighborSum
 from geartrain.papers.shared.graph.networks import import_graph_library
@@ -126,22 +126,15 @@ def run(lab: Lab) -> Findings:
     step_times = {name: method.step_time(job) for name, method in timed.items()}
     outcome.step_times = step_times
 
-    headline = f"speedup of an epoch on {sockets} sockets with no exchange, over our kernel instead of DGL's"
-    checks = [claimed("speed", needs_software(gain(headline, one_socket / all_sockets, 97), "DGL"))]
+    others = []
     for name in ("delayed exchange", "no exchange"):
-        checks.append(
-            gain(f"speedup of {name} over full exchange", step_times["full exchange"] / step_times[name], None)
-        )
-    checks.append(outcome.check_accuracy("full exchange", "exact"))
-    for name in ("delayed exchange", "no exchange"):
-        checks.append(claimed("accuracy", outcome.check_accuracy(name, "exact")))
+        others.append(ratio(f"speedup of {name} over full exchange", step_times["full exchange"] / step_times[name]))
+    others += [outcome.quality(name, "exact") for name in VARIANTS]
     if lab.length != "short":
         with lab.stage("measuring cache blocking"):
             blocking_speedup = cache_blocking_speedup(DENSE_NODES)
-        blocking = gain("speedup of an aggregation by cache blocking, measured on a real core", blocking_speedup, None)
-        checks.append(blocking)
-    one_socket_check = needs_hardware("speedup of an epoch on one socket", "3.7x", "DGL 0.5 on a 28-core Xeon")
-    checks.append(one_socket_check)
+        others.append(ratio("speedup of an aggregation by cache blocking, measured on a real core", blocking_speedup))
+    others.append(unmeasured("speedup of an epoch on one socket", "3.7x", "DGL 0.5 on a 28-core Xeon"))
     fastest = min(VARIANTS, key=lambda name: fmean(outcome.seconds(name)))
     today = find_payoff(
         lab,
@@ -153,4 +146,13 @@ def run(lab: Lab) -> Findings:
         baselines=[timed["exact"]],
         factors=(0.01,),
     )
-    return Findings(checks=checks, today=today, tables=outcome.tables(), plots=[outcome.plot()])
+    headline = f"speedup of an epoch on {sockets} sockets with no exchange, over our kernel instead of DGL's"
+    return Findings(
+        basis="simulated",
+        headline=ratio(headline, one_socket / all_sockets, 97, "we do not model DGL"),
+        baseline=ratio("one socket", 1.0),
+        others=others,
+        today=today,
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
+    )

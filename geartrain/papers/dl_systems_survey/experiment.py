@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from geartrain.core.task.definition import Task
 from geartrain.papers.dl_systems_survey.train_many import train_many
-from geartrain.papers.shared.checks import claimed, gain, within
+from geartrain.papers.shared.estimates import amount, ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, TodayComparison
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
@@ -150,19 +150,15 @@ def run(lab: Lab) -> Findings:
     seconds = {gpus: _seconds_to_train_all(lab, gpus, _slowed_machine()) for gpus in gpu_counts}
     speedups = {gpus: seconds[1] / seconds[gpus] for gpus in gpu_counts}
 
-    scaling = gain(f"SHARP's speedup on {most} GPUs over one", speedups[most], most)
-
     offloaded = lab.pick(short="single", default=f"{SHARDED},cpu_offload=true")
     queue_seconds = _seconds_to_train_all(lab, most, _slowed_machine(), offloaded)
     time_rows = [["SHARP", "1.00"], ["a job queue with offloading", f"{queue_seconds / seconds[most]:.2f}"]]
     _, *shares_with_technique = shares.values()
     return Findings(
-        checks=[
-            replace(scaling, published="almost linear, as recalled"),
-            claimed(
-                "memory",
-                within("memory of GPT-2 XL with each technique", 100 * max(shares_with_technique), -math.inf, 100, "%"),
-            ),
+        basis="predicted",
+        others=[
+            ratio(f"SHARP's speedup on {most} GPUs over one", speedups[most], "almost linear, as recalled"),
+            amount("memory of GPT-2 XL with each technique", 100 * max(shares_with_technique), "% of a GPU at most"),
         ],
         today=_compare_with_usual_ways(lab, most, seconds[most], queue_seconds),
         tables=[

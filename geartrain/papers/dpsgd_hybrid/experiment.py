@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from statistics import fmean
 
-from geartrain.papers.shared.checks import claimed
 from geartrain.papers.shared.cifar_models import cifar_resnet18
 from geartrain.papers.shared.cpu_clusters import xeon_machines
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -49,9 +52,16 @@ def run(lab: Lab) -> Findings:
         outcome.step_times[name] = lab.simulate(job, method.strategy, lab.pick(short=2, default=12)).step_time
     outcome.give_equal_time(lab, "4 cores", "4 machines")
     one_level = min("4 cores", "4 machines", key=lambda name: fmean(outcome.seconds(name)))
-    checks = [
-        outcome.check_speedup(lab, BOTH, one_level, None),
-        claimed("speed", outcome.check_speedup(lab, "4 cores", "1 core", None)),
-        claimed("speed", outcome.check_speedup(lab, "4 machines", "1 core", None)),
+    others = [
+        outcome.speedup(lab, BOTH, one_level),
+        outcome.speedup(lab, "4 cores", "1 core"),
+        outcome.speedup(lab, "4 machines", "1 core"),
     ]
-    return Findings(checks=checks, tables=outcome.tables(), plots=[outcome.plot()])
+    return Findings(
+        basis="simulated",
+        headline=outcome.speedup(lab, BOTH, "1 core"),
+        baseline=ratio(f"only {one_level}", speedups(outcome.seconds("1 core"), outcome.seconds(one_level))),
+        others=others,
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
+    )

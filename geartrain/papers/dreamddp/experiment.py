@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.papers.shared.checks import claimed, gain, inconclusive, speedups
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
@@ -18,6 +21,11 @@ WORKLOAD = "gpt2:dtype=fp32"
 # In the paper's table, overlapped all-reduces are at most 5.22 / 1.16 = 4.5 times as slow as local SGD.
 PERIOD = 5
 DREAMDDP = f"dreamddp:period={PERIOD}"
+# The paper's figures for GPT-2 on 32 workers.
+PUBLISHED_OVER_WFBP = 1.67
+PUBLISHED_OVER_LOCAL_SGD = 1.29
+PUBLISHED_STEP_OVER_LOCAL_SGD = 1.23
+SHORT_BACKWARD = "our backward pass is too short to hide much communication"
 RECIPE = PaperRecipe(
     title="A small GPT-2 on text, 400 steps",
     task=TextLM(),
@@ -38,9 +46,10 @@ RECIPE = PaperRecipe(
 def run(lab: Lab) -> Findings:
     """Train the three methods, and time them on both networks."""
     outcome = run_recipe(lab, RECIPE)
-    target_checks = []
-    quality_checks = []
-    local_checks = []
+    to_target = []
+    qualities = []
+    step_speedups = []
+    with_local_sgd = []
     over_local_sgd = []
     rows = []
     times = outcome.step_times
@@ -48,20 +57,24 @@ def run(lab: Lab) -> Findings:
         job = _job(lab, link)
         for name, method in RECIPE.methods.items():
             times[name] = lab.simulate(job, DREAMDDP if name == "DreamDDP" else method.strategy).step_time
-        check = outcome.check_speedup(lab, "DreamDDP", "ASC-WFBP", (1.49, 3.91))
-        target_checks.append(claimed("speed", replace(check, name=f"{check.name} at {link}")))
-        check = outcome.check_accuracy_in_equal_time(lab, "DreamDDP", "ASC-WFBP")
-        quality_checks.append(claimed("quality", replace(check, name=f"{check.name} at {link}")))
+        speedup = outcome.speedup(lab, "DreamDDP", "ASC-WFBP", PUBLISHED_OVER_WFBP)
+        to_target.append(replace(speedup, name=f"{speedup.name} at {link}"))
+        quality = outcome.quality_in_equal_time(lab, "DreamDDP", "ASC-WFBP")
+        qualities.append(replace(quality, name=f"{quality.name} at {link}"))
         name = f"speedup over local SGD in step time at {link}"
-        local_checks.append(gain(name, times["local SGD"] / times["DreamDDP"], (1.16, 1.5)))
+        per_step = times["local SGD"] / times["DreamDDP"]
+        step_speedups.append(ratio(name, per_step, PUBLISHED_STEP_OVER_LOCAL_SGD, SHORT_BACKWARD))
         outcome.give_equal_time(lab, "DreamDDP", "local SGD")
         over_local_sgd.append(speedups(outcome.seconds("local SGD"), outcome.seconds("DreamDDP")))
+        with_local_sgd.append(speedups(outcome.seconds("ASC-WFBP"), outcome.seconds("local SGD")))
         rows.append([link, *(f"{1e3 * seconds:,.0f}" for seconds in times.values())])
-    local_checks.append(gain("largest speedup over local SGD in time to target", max(over_local_sgd, key=fmean), 1.56))
-    reason = "our backward pass is too short to hide much communication"
-    local_checks = [inconclusive(check, reason) for check in local_checks]
+    name = "largest speedup over local SGD in time to target"
+    largest = ratio(name, max(over_local_sgd, key=fmean), PUBLISHED_OVER_LOCAL_SGD, SHORT_BACKWARD)
     return Findings(
-        checks=[*target_checks, *quality_checks, *local_checks],
+        basis="simulated",
+        headline=to_target[0],
+        baseline=ratio("local SGD", with_local_sgd[0]),
+        others=[*to_target[1:], *qualities, *step_speedups, largest],
         tables=[ResultTable("Step time of GPT-2 [ms]", ["link", *times], rows), *outcome.tables()],
         plots=[outcome.plot()],
     )

@@ -10,7 +10,7 @@ import numpy as np
 
 from geartrain.core.framework import FrameworkSpec
 from geartrain.papers.dt_fm.method import DTFM
-from geartrain.papers.shared.checks import claimed, gain, inconclusive, within
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.reports.charts import ChartAxis
@@ -76,15 +76,16 @@ def run(lab: Lab) -> Findings:
         "One pipeline in one region": without_exchange.step_time,
         "Megatron-LM in a data center": datacenter.step_time,
     }
-    speed = gain("speedup over Megatron-LM, worldwide", megatron.step_time / ours.step_time, PUBLISHED_OVER_MEGATRON)
+    speedup = megatron.step_time / ours.step_time
     slowdown = ours.step_time / datacenter.step_time
-    gap = within("step time over Megatron-LM's in a data center", slowdown, *PUBLISHED_SLOWDOWN)
-    reason = "we lack the authors' sharded parameter server"
+    note = "we lack the authors' sharded parameter server"
     return Findings(
-        checks=[
-            claimed("speed", inconclusive(speed, reason)),
-            gain("largest predicted speedup over random placement", max(over_random), PUBLISHED_OVER_RANDOM),
-            inconclusive(gap, reason),
+        basis="predicted",
+        headline=ratio("speedup over Megatron-LM, worldwide", speedup, PUBLISHED_OVER_MEGATRON, note),
+        baseline=ratio("Megatron-LM, sorted by region", megatron.step_time / sorted_megatron.step_time),
+        others=[
+            ratio("largest predicted speedup over random placement", max(over_random), PUBLISHED_OVER_RANDOM),
+            ratio("step time over Megatron-LM's in a data center", slowdown, PUBLISHED_SLOWDOWN, note),
         ],
         tables=[
             ResultTable("Worldwide", ["system", "step [s]"], [[name, f"{time:.1f}"] for name, time in bars.items()]),

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from geartrain.core.strategy import Strategy
 from geartrain.papers.galvatron.method import Galvatron
-from geartrain.papers.shared.checks import claimed, gain, inconclusive
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.layout_search import GIB, best_batch, titan_server
@@ -56,12 +56,15 @@ def run(lab: Lab) -> Findings:
             steps[model, limit] = _time_strategies(lab, job, limit * GIB)
 
     over_single_kinds = []
+    spreads = []
     over_mix = []
     rows = []
     names = [*SINGLE_KINDS, "3D", "Galvatron"]
     for (model, limit), by_name in steps.items():
         rates = {name: step.throughput for name, step in by_name.items()}
-        over_single_kinds += [rates["Galvatron"] / rates[name] for name in SINGLE_KINDS if name in rates]
+        single_kinds = [rates[name] for name in SINGLE_KINDS if name in rates]
+        over_single_kinds += [rates["Galvatron"] / rate for rate in single_kinds]
+        spreads.append(max(single_kinds) / min(single_kinds))
         if "3D" in rates:
             over_mix.append(rates["Galvatron"] / rates["3D"])
         cells = [f"{rates[name]:.1f}" if name in rates else "-" for name in names]
@@ -77,13 +80,15 @@ def run(lab: Lab) -> Findings:
         memory_axis = ChartAxis(title="memory limit (GiB)", include_zero=False, ticks=limits)
         plots.append(LinePlot(f"{model}-Huge on eight GPUs", memory_axis, ChartAxis(title="samples per second"), lines))
 
-    smallest = gain("smallest gain over the best baseline", min(over_single_kinds + over_mix), None)
-    largest = max(over_single_kinds)
+    headline = "largest gain over the slowest single kind of parallelism"
+    note = "our baselines are tuned more than the authors'"
     return Findings(
-        checks=[
-            claimed("speed", inconclusive(smallest, "our baselines are tuned more than the authors'")),
-            gain("largest gain over the slowest single kind of parallelism", largest, PUBLISHED_OVER_SINGLE_KIND),
-            gain("largest gain over 3D parallelism", max(over_mix), PUBLISHED_OVER_MIX),
+        basis="predicted",
+        headline=ratio(headline, max(over_single_kinds), PUBLISHED_OVER_SINGLE_KIND),
+        baseline=ratio("the fastest single kind", max(spreads)),
+        others=[
+            ratio("smallest gain over the best baseline", min(over_single_kinds + over_mix), note=note),
+            ratio("largest gain over 3D parallelism", max(over_mix), PUBLISHED_OVER_MIX),
         ],
         tables=[ResultTable("Samples per second (-: does not fit)", ["model, memory", *names, "over the best"], rows)],
         plots=plots,

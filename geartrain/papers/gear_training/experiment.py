@@ -10,7 +10,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from geartrain.papers.gear_training.package_recommendation import PackagesRecommend
-from geartrain.papers.shared.checks import claimed
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import Findings, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
@@ -88,10 +88,12 @@ def run(lab: Lab) -> Findings:
     images.time_steps(lab, job, steps=12)
     packages = _train_recommender(lab)
     return Findings(
-        checks=[
-            claimed("speed", images.check_speedup(lab, "gear", ASYNC, None)),
-            claimed("accuracy", images.check_accuracy_in_equal_time(lab, "gear", ASYNC)),
-            claimed("speed", packages.check_speedup(lab, "cached_gear", ASYNC, None)),
+        basis="simulated",
+        headline=images.speedup(lab, "gear", ASYNC),
+        baseline=ratio("exact DDP", fmean(images.seconds(ASYNC)) / fmean(images.seconds("exact"))),
+        others=[
+            images.quality_in_equal_time(lab, "gear", ASYNC),
+            packages.speedup(lab, "cached_gear", ASYNC),
         ],
         tables=[*images.tables(), *packages.tables(), _encoder_table(packages)],
         plots=[images.plot(), packages.plot()],

@@ -10,7 +10,11 @@ import numpy as np
 from torch import nn
 
 from geartrain.papers.gen_async.delays import DelayedWorkers
-from geartrain.papers.shared.checks import claimed, gain, speedups
+from geartrain.papers.shared.estimates import (
+    amount,
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import BarPlot, Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
 from geartrain.papers.shared.lab import Lab, TrainedRuns
@@ -78,19 +82,25 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Train with and without delays, and with delays on a sixteenth of the images."""
-    lab.use_seeds(8)  # With three, the verdict differed between processors.
+    lab.use_seeds(8)  # With three, the result differed between processors.
     outcome = run_recipe(lab, RECIPE)
     gaps = {name: _gaps(runs) for name, runs in outcome.runs.items()}
     more_images = speedups(gaps["few images"], gaps["asynchronous"])
     lower_lr = speedups(gaps["few images, 0.4"], gaps["few images, 0.05"])
-    checks = [
-        claimed("generalization", outcome.check_accuracy("asynchronous", "synchronous")),
-        claimed("generalization", gain("narrower gap with 16 times the images", more_images, None)),
-        gain("narrower gap with an eighth of the learning rate", lower_lr, None),
-    ]
     bars = {name: fmean(values) for name, values in gaps.items()}
     plot = BarPlot("Training accuracy minus test accuracy", ChartAxis(title="gap in accuracy"), bars)
-    return Findings(checks=checks, tables=outcome.tables(), plots=[plot])
+    return Findings(
+        basis="measured",
+        headline=amount("final accuracy with delays of up to 16 steps", outcome.runs["asynchronous"].metrics),
+        baseline=amount("synchronous SGD", outcome.runs["synchronous"].metrics),
+        others=[
+            outcome.quality("asynchronous", "synchronous"),
+            ratio("narrower gap with 16 times the images", more_images),
+            ratio("narrower gap with an eighth of the learning rate", lower_lr),
+        ],
+        tables=outcome.tables(),
+        plots=[plot],
+    )
 
 
 def _gaps(trained: TrainedRuns) -> list[float]:

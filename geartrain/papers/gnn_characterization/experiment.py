@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from statistics import fmean
 
@@ -10,7 +9,7 @@ import torch
 
 from geartrain.core.trace.time_breakdown import StepBreakdown
 from geartrain.papers.gnn_characterization.method import NeighborSampling
-from geartrain.papers.shared.checks import claimed, gain, inconclusive, within
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, ResultTable
 from geartrain.papers.shared.graph.task import GraphTask
 from geartrain.papers.shared.graph_tasks import package_graph, simulate_graph_steps
@@ -112,15 +111,14 @@ def run(lab: Lab) -> Findings:
     step_growth = min(step[most].total / step[fewer].total for step in phases.values())
     least = min(loading_ratios, key=loading_ratios.__getitem__)
     shares = {name: 100 * step[most].loading / step[most].total for name, step in phases.items()}
-    on_average = gain("loading time over the next longest phase, on average", fmean(loading_ratios.values()), None)
-    at_least = within(f"loading time over the next longest phase, for {least}", loading_ratios[least], 1, math.inf)
-    reason = "the loading time follows from host speeds that we chose"
+    note = "the loading time follows from host speeds that we chose"
     return Findings(
-        checks=[
-            claimed("longest phase", inconclusive(on_average, reason)),
-            inconclusive(at_least, reason),
-            within(f"least growth of the all-reduce from {fewer} to {most} GPUs", all_reduce_growth, 1, math.inf),
-            within(f"least growth of the step time from {fewer} to {most} GPUs", step_growth, 1, math.inf),
+        basis="predicted",
+        others=[
+            ratio("loading time over the next longest phase, on average", fmean(loading_ratios.values()), note=note),
+            ratio(f"loading time over the next longest phase, for {least}", loading_ratios[least], note=note),
+            ratio(f"least growth of the all-reduce from {fewer} to {most} GPUs", all_reduce_growth),
+            ratio(f"least growth of the step time from {fewer} to {most} GPUs", step_growth),
         ],
         tables=[
             ResultTable(

@@ -9,7 +9,10 @@ from statistics import fmean
 
 import numpy as np
 
-from geartrain.papers.shared.checks import claimed, gain, speedups
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH, Decay, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -125,15 +128,12 @@ def run(lab: Lab) -> Findings:
 
     less_traffic = savings(step_traffic, baselines)
     less_time = savings(step_seconds, baselines)
-    checks = [
-        claimed(
-            "communication",
-            gain("less traffic than the best of the paper's baselines", less_traffic, PUBLISHED_TRAFFIC),
-        ),
-        claimed("communication", gain("less communication time", less_time, PUBLISHED_TIME)),
-        gain("faster steps with chosen than with random peers", random_step.step_time / gossip_step.step_time, None),
-        gain("less traffic than tuned FedAvg", savings(step_traffic, [TUNED_FEDAVG]), None),
-        gain("less communication time than tuned FedAvg", savings(step_seconds, [TUNED_FEDAVG]), None),
+    time_over_tuned = savings(step_seconds, [TUNED_FEDAVG])
+    others = [
+        ratio("less traffic than the best of the paper's baselines", less_traffic, PUBLISHED_TRAFFIC),
+        ratio("faster steps with chosen than with random peers", random_step.step_time / gossip_step.step_time),
+        ratio("less traffic than tuned FedAvg", savings(step_traffic, [TUNED_FEDAVG])),
+        ratio("less communication time than tuned FedAvg", time_over_tuned),
     ]
 
     outcome.step_times = {name: cost.step_time for name, cost in costs.items()}
@@ -146,7 +146,10 @@ def run(lab: Lab) -> Findings:
     traffic = {name: mean_steps[name] * step_traffic[name] for name in CHEAP_METHODS}
     times = {name: mean_steps[name] * step_seconds[name] for name in CHEAP_METHODS}
     return Findings(
-        checks=checks,
+        basis="simulated",
+        headline=ratio("less communication time than the best of the paper's baselines", less_time, PUBLISHED_TIME),
+        baseline=ratio("tuned FedAvg", speedups(less_time, time_over_tuned)),
+        others=others,
         tables=[
             ResultTable("Until the target", ["", "steps", "sent [MB]", "communication [s]"], rows),
             *outcome.tables(),

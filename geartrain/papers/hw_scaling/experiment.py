@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 
 from geartrain.core.framework import FrameworkSpec
-from geartrain.papers.shared.checks import agreement, claimed, gain, needs_hardware, within
+from geartrain.papers.shared.estimates import agreement, amount, ratio, unmeasured
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.reports.charts import ChartAxis
@@ -26,8 +25,6 @@ GPU_COUNTS = (8, 16, 32, 64, 128, 256, 512, 1024, 2048)
 SMALL = 128
 MEDIUM = 256
 LARGE = 2048
-EXPOSED_SHARE = 0.05
-"""Communication counts as hidden below this share of a step. The first all-gather can never overlap."""
 
 PUBLISHED_LOSS = 0.3722
 PUBLISHED_MFU = {"dgx-a100": 0.5967, "dgx-h100": 0.4077}
@@ -72,23 +69,17 @@ def run(lab: Lab) -> Findings:
         mfu_rows.append([cluster, f"{100 * our_mfu:.1f}", f"{100 * published_mfu:.1f}"])
     slowdown = _slowdown(FSDP, "dgx-h100")
     return Findings(
-        checks=[
-            gain(
-                "predicted slowdown of each GPU from 128 to 2,048 H100",
-                slowdown,
-                round(1 / (1 - PUBLISHED_LOSS), 2),
+        basis="predicted",
+        others=[
+            ratio(
+                "predicted slowdown of each GPU from 128 to 2,048 H100", slowdown, round(1 / (1 - PUBLISHED_LOSS), 2)
             ),
-            claimed(
-                "tensor parallelism",
-                gain(
-                    "predicted speedup by tensor parallelism on 2,048 H100", _tensor_gain(FSDP, LARGE, "dgx-h100"), None
-                ),
-            ),
-            gain("predicted speedup by tensor parallelism on 256 H100", _tensor_gain(FSDP, MEDIUM, "dgx-h100"), None),
-            within("exposed communication on 256 H100", exposed, 100 * EXPOSED_SHARE, math.inf, "% of a step"),
+            ratio("predicted speedup by tensor parallelism on 2,048 H100", _tensor_gain(FSDP, LARGE, "dgx-h100")),
+            ratio("predicted speedup by tensor parallelism on 256 H100", _tensor_gain(FSDP, MEDIUM, "dgx-h100")),
+            amount("exposed communication on 256 H100", exposed, "% of a step"),
             agreement("predicted MFU on 256 A100 and on 256 H100", mfu, list(PUBLISHED_MFU.values()), 0.1),
             agreement("predicted bandwidths of all-reduces", bandwidths, published, 0.15),
-            needs_hardware("power of each GPU on 2,048 H100", "5.87 % less than on 128", "a power meter"),
+            unmeasured("power of each GPU on 2,048 H100", "5.87 % less than on 128", "a power meter"),
         ],
         tables=[ResultTable("MFU on 256 GPUs", ["cluster", "predicted [%]", "published [%]"], mfu_rows)],
         plots=[

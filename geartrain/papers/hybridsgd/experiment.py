@@ -16,8 +16,11 @@ import numpy as np
 from torch import nn
 
 from geartrain.papers.hybridsgd.method import HybridSGD
-from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
@@ -138,26 +141,15 @@ def run(lab: Lab) -> Findings:
     bars[f"FedAvg, {best_fedavg} workers"] = fmean(fedavg[best_fedavg])
     in_node = replace(job, workers=lab.pick(short=4, default=SIMULATED_WORKERS))
     most = replica_counts[-1]
+    over_fedavg = speedups(fedavg[best_fedavg], hybrid[best])
+    fewer_epochs = speedups(epochs[most], epochs[several[0]])  # 4 x 8 is the best grid of 32 workers in figure 9.
     return Findings(
-        checks=[
-            claimed(
-                "speed",
-                gain("speedup over s-step SGD in predicted time to the loss", speedups(hybrid[1], hybrid[best]), 5.3),
-            ),
-            claimed(
-                "speed",
-                gain(
-                    "speedup over FedAvg in predicted time to the loss",
-                    speedups(fedavg[best_fedavg], hybrid[best]),
-                    121,
-                ),
-            ),
-            # 4 x 8 is the best grid of 32 workers in figure 9.
-            gain(
-                f"epochs of FedAvg over those of 4 replicas, on {most} workers",
-                speedups(epochs[most], epochs[several[0]]),
-                None,
-            ),
+        basis="predicted",
+        headline=ratio("speedup over s-step SGD in predicted time to the loss", speedups(hybrid[1], hybrid[best]), 5.3),
+        baseline=ratio("FedAvg", speedups(hybrid[1], fedavg[best_fedavg])),
+        others=[
+            ratio("speedup over FedAvg in predicted time to the loss", over_fedavg, 121),
+            ratio(f"epochs of FedAvg over those of 4 replicas, on {most} workers", fewer_epochs),
         ],
         today=find_payoff(
             lab,

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import math
-
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.core.task.definition import Task
 from geartrain.papers.interop_conv.operator_analysis import analyze_operators
-from geartrain.papers.shared.checks import claimed, gain, needs_hardware, needs_software, within
+from geartrain.papers.shared.estimates import ratio, unmeasured
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, against_today
 from geartrain.papers.shared.lab import Lab, TrainingJob
 from geartrain.papers.shared.setups import changed_cluster
@@ -22,7 +20,6 @@ GPU = "p100-sxm2"  # our oldest data-center GPU; the paper's is a K40, as we rec
 STREAMS = 4
 BATCHES = (1, 4, 16, 32, 128)
 TRAINING_BATCH = 128  # usual for GoogLeNet on one GPU
-MAX_GAIN_OF_STREAMS = 1.1
 WORKSPACE = 2**30  # bytes; our choice
 
 
@@ -81,17 +78,14 @@ def run(lab: Lab) -> Findings:
     rows = [[str(batch), *(f"{column[batch]:.2f}" for column in (bounds, estimates, joint))] for batch in batches]
     estimate = estimates[TRAINING_BATCH]
     simulated = _simulated_speedup(lab, lab.pick(short=8, default=TRAINING_BATCH))
+    note = "we do not model cuDNN's kernels"
     return Findings(
-        checks=[
-            claimed(
-                "overlap", needs_hardware("overlap of independent cuDNN convolutions", "almost none", "an NVIDIA GPU")
-            ),
-            gain("GoogLeNet's parallelism, relative to AlexNet's", bounds[TRAINING_BATCH] / chain_bound, None),
-            within(f"estimated speedup from streams, batch {TRAINING_BATCH}", estimate, -math.inf, MAX_GAIN_OF_STREAMS),
-            needs_software(
-                gain("estimated speedup with algorithms chosen together", joint[TRAINING_BATCH], None),
-                "cuDNN's kernels",
-            ),
+        basis="predicted",
+        others=[
+            unmeasured("overlap of independent cuDNN convolutions", "almost none", "an NVIDIA GPU"),
+            ratio("GoogLeNet's parallelism, relative to AlexNet's", bounds[TRAINING_BATCH] / chain_bound),
+            ratio(f"estimated speedup from streams, batch {TRAINING_BATCH}", estimate),
+            ratio("estimated speedup with algorithms chosen together", joint[TRAINING_BATCH], note=note),
         ],
         today=against_today("single", f"block 3a's step time with a batch of {TRAINING_BATCH}", simulated),
         tables=[

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import claimed, gain, speedups
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, Decay, ImageClassifier, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -51,19 +54,24 @@ SAMPLES_PER_SECOND = 400_000 / 90  # "every minute or two"
 
 def run(lab: Lab) -> Findings:
     """Train with both kinds of gradients for each number of jobs."""
-    lab.use_seeds(8)  # With three, the verdict differed between processors.
+    lab.use_seeds(8)  # With three, the result differed between processors.
     outcome = run_recipe(lab, RECIPE)
     for name, method in RECIPE.methods.items():
         outcome.step_times[name] = step_time(_full_size_job(method.workers or RECIPE.workers), FULL_SIZE_STRATEGY)
 
-    checks = [
-        claimed("speed", outcome.check_speedup(lab, "4 jobs", "1 job", 4)),
-        outcome.check_speedup(lab, "8 jobs", "1 job", (4, 8)),
-    ]
+    headline = outcome.speedup(lab, "4 jobs", "1 job", 4)
+    others = [outcome.speedup(lab, "8 jobs", "1 job", (4, 8))]
     for name in ("1 job", "4 jobs"):
         ratios = speedups(outcome.runs[f"{name}, plain"].errors, outcome.runs[name].errors)
-        checks.append(gain(f"lower final error than with plain gradients, {name}", ratios, None))
-    return Findings(checks=checks, tables=outcome.tables(), plots=[outcome.plot()])
+        others.append(ratio(f"lower final error than with plain gradients, {name}", ratios))
+    return Findings(
+        basis="predicted",
+        headline=headline,
+        baseline=ratio("local SGD", speedups(outcome.seconds("1 job"), outcome.seconds("4 jobs, plain"))),
+        others=others,
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
+    )
 
 
 def _full_size_job(jobs: int) -> FullSizeJob:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import agreement, claimed, gain, within
 from geartrain.papers.shared.conv_algorithms import applicable_algorithms, iter_convolutions, select_algorithms
+from geartrain.papers.shared.estimates import agreement, amount, ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
@@ -19,7 +19,6 @@ from geartrain.simulator.models.workloads import get_workload
 # One of the two GPUs of a K80.
 K80 = {"name": "K80", "flops": {"fp32": "2.8 TFLOP/s"}, "memory": "12 GiB", "memory_bandwidth": "240 GB/s"}
 LINK_BANDWIDTH = 1.25e9
-MIN_EFFICIENCY = 0.9
 # The workload, the workers, and a local batch size with about a second of compute.
 SERVER_CASES = {"AlexNet": ("alexnet", 4, 512), "VGG-16": ("vgg16", 8, 32)}
 GPU_COUNTS = (2, 4, 8)
@@ -34,7 +33,7 @@ def run(lab: Lab) -> Findings:
     cluster = changed_cluster("ethernet-10g")
     cluster = cluster.model_copy(update={"nodes": (cluster.nodes[0].model_copy(update={"device": device}),)})
 
-    checks = []
+    estimates = []
     rows = []
     lines = {}
     for model, (workload, workers, local_batch) in cases.items():
@@ -47,8 +46,7 @@ def run(lab: Lab) -> Findings:
             strategy = f"parameter_server:servers={servers},chunk_size={chunk},overlap=true"
             step_times[servers] = lab.simulate(job, strategy).step_time
         efficiency = {servers: 100 * compute / seconds for servers, seconds in step_times.items()}
-        name = f"efficiency with the formula's number of servers, {model}"
-        checks.append(claimed("formulas", within(name, efficiency[needed], 100 * MIN_EFFICIENCY, float("inf"), "%")))
+        estimates.append(amount(f"efficiency with the formula's number of servers, {model}", efficiency[needed], "%"))
         rows.append([model, str(needed), *(f"{efficiency[n]:.0f}" for n in (max(1, needed // 2), needed, 2 * needed))])
         lines[model] = list(efficiency.items())
     sized = {f"training with {needed} servers": f"parameter_server:servers={needed},placement=dedicated"}
@@ -66,22 +64,23 @@ def run(lab: Lab) -> Findings:
     two_gpus = efficiencies.pop(2)
     serial_ratio = (1 - two_gpus) / (2 * two_gpus - 1)
     by_formula = [amdahl_efficiency(gpus, serial_ratio) for gpus in efficiencies]
-    check = agreement("efficiency of 4 and 8 GPUs, from that of 2", by_formula, list(efficiencies.values()), 0.1)
-    checks.append(claimed("formulas", replace(check, published="the formula holds")))
+    formula = agreement("efficiency of 4 and 8 GPUs, from that of 2", by_formula, list(efficiencies.values()), 0.1)
+    estimates.append(replace(formula, published="the formula holds"))
 
     with lab.stage("choosing convolution algorithms"):
         batch_sizes = lab.pick(short=(32, 128), default=BATCH_SIZES)
         throughputs = {batch: _convolution_throughput(device, batch) for batch in batch_sizes}
     best_over_largest = max(throughputs.values()) / throughputs[batch_sizes[-1]]
-    checks.append(gain("estimated speed of the best batch size over the largest", best_over_largest, None))
+    estimates.append(ratio("estimated speed of the best batch size over the largest", best_over_largest))
 
     headers = ["model", "servers by formula", "half as many", "that many", "twice as many"]
     return Findings(
-        checks=checks,
+        basis="predicted",
+        others=estimates,
         today=today,
         tables=[ResultTable("Efficiency [%] by the number of servers", headers, rows)],
         plots=[
-            LinePlot("Parameter servers", ChartAxis(title="servers"), ChartAxis(title="efficiency (%)"), lines, 90),
+            LinePlot("Parameter servers", ChartAxis(title="servers"), ChartAxis(title="efficiency (%)"), lines),
             LinePlot(
                 "Forward convolutions with the best algorithms that fit",
                 ChartAxis(title="batch size"),

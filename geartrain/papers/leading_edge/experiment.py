@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from geartrain.papers.shared.checks import claimed, gain, needs_software
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.reports.charts import ChartAxis
@@ -52,19 +52,15 @@ def run(lab: Lab) -> Findings:
     for model, by_machine in efficiency.items():
         lines = {machine: list(by_gpus.items()) for machine, by_gpus in by_machine.items()}
         plots.append(LinePlot(model, gpu_axis, ChartAxis(title="efficiency (%)"), lines))
+    note = "we do not model DataParallel's threads"
     return Findings(
-        checks=[
-            claimed("links", gain("AlexNet's efficiency on NVSwitch over PCI Express", alexnet_gain, None)),
-            gain("that gain over ResNet-50's", alexnet_gain / resnet_gain, None),
-            claimed(
-                "links",
-                gain("AlexNet's efficiency on a DGX-2 over two P3", alexnet["DGX-2"][16] / alexnet["P3"][16], None),
-            ),
-            needs_software(
-                gain("speedup of DDP over DataParallel, AlexNet", one_exchange / overlapped, None),
-                "DataParallel's threads",
-            ),
-            gain("speedup of mixed precision, ResNet-50", full_precision / mixed_precision, None),
+        basis="predicted",
+        others=[
+            ratio("AlexNet's efficiency on NVSwitch over PCI Express", alexnet_gain),
+            ratio("that gain over ResNet-50's", alexnet_gain / resnet_gain),
+            ratio("AlexNet's efficiency on a DGX-2 over two P3", alexnet["DGX-2"][16] / alexnet["P3"][16]),
+            ratio("speedup of DDP over DataParallel, AlexNet", one_exchange / overlapped, note=note),
+            ratio("speedup of mixed precision, ResNet-50", full_precision / mixed_precision),
         ],
         tables=[ResultTable("Efficiency [%]", ["machine", *MODELS], rows)],
         plots=plots,

@@ -12,8 +12,8 @@ from torch.utils.data import TensorDataset
 
 from geartrain.papers.manycore_snn.network import LIFNeuron
 from geartrain.papers.manycore_snn.task import SpikingTask
-from geartrain.papers.shared.checks import claimed, inconclusive, needs_hardware
-from geartrain.papers.shared.findings import Findings, against_today
+from geartrain.papers.shared.estimates import ratio
+from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.lab import Lab, TrainingJob
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.tasks.fashion_mnist import load_raw_split
@@ -85,10 +85,13 @@ def run(lab: Lab) -> Findings:
     for name, method in recipe.methods.items():
         start = TrainingJob(task=method.task or recipe.task, cluster="dgx-a100", workers=1, batch=BATCH, steps=20)
         outcome.step_times[name] = lab.train(start, method.strategy).step_time
-    checks = [
-        claimed("speed", needs_hardware("speedup over dense training on an A100", "5x to 10x", "a Graphcore IPU"))
-    ]
-    checks += [claimed("accuracy", inconclusive(outcome.check_accuracy(name, "dense"), TOO_SHORT)) for name in sparse]
     speedup = outcome.step_times["dense"] / outcome.step_times["10 % active"]
-    today = against_today("single", "step time on an A100, not an IPU", speedup)
-    return Findings(checks=checks, today=today, tables=outcome.tables(), plots=[outcome.plot()])
+    note = "ours runs on the A100 too; the paper's number needs a Graphcore IPU"
+    return Findings(
+        basis="simulated",
+        headline=ratio("speedup over dense training on an A100", speedup, (5, 10), note),
+        baseline=ratio("dense training", 1.0),
+        others=[outcome.quality(name, "dense", TOO_SHORT) for name in sparse],
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
+    )

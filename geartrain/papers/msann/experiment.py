@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import pairwise
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -14,7 +15,10 @@ from torch.utils.data import TensorDataset
 
 from geartrain.core.task.definition import Task
 from geartrain.papers.msann.method import MsANN
-from geartrain.papers.shared.checks import claimed, gain, speedups
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings, LinePlot, against_today
 from geartrain.papers.shared.lab import Lab
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
@@ -133,20 +137,23 @@ def run(lab: Lab) -> Findings:
     def to_updates(steps: float) -> float:
         return updates[min(math.ceil(steps), len(updates) - 1)] if math.isfinite(steps) else math.inf
 
-    checks = []
+    saved = {}
     lines = {}
     for tuning in ("untuned", "tuned"):
         ours = f"MsANN, {tuning}"
         ordinary = f"ordinary, {tuning}"
         savings = speedups(outcome.steps(ordinary), [to_updates(steps) for steps in outcome.steps(ours)])
-        check = gain(f"saving in weight updates to the same error, {tuning}", savings, PUBLISHED_SAVING)
-        checks.append(check if tuning == "tuned" else claimed("saved updates", check))
+        saved[tuning] = ratio(f"saving in weight updates to the same error, {tuning}", savings, PUBLISHED_SAVING)
         lines[ordinary] = outcome.runs[ordinary].curve()
         lines[ours] = [(to_updates(step), error) for step, error in outcome.runs[ours].curve()]
     ratios = speedups(outcome.seconds("ordinary, tuned"), outcome.seconds("MsANN, tuned"))
     axes = (ChartAxis(title="weight updates, in ordinary steps", log=True), ChartAxis(title="test error", log=True))
+    by_tuning = fmean(outcome.steps("ordinary, untuned")) / fmean(outcome.steps("ordinary, tuned"))
     return Findings(
-        checks=checks,
+        basis="measured",
+        headline=replace(saved["untuned"], note="in time, it is slower than ordinary training"),
+        baseline=ratio("ordinary training with a tuned learning rate", by_tuning),
+        others=[saved["tuned"]],
         today=against_today("single", "time to the same error, both tuned", ratios),
         tables=outcome.tables(),
         plots=[LinePlot(recipe.title, *axes, lines, outcome.target)],

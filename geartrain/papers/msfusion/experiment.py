@@ -7,7 +7,10 @@ from statistics import fmean
 
 import torch
 
-from geartrain.papers.shared.checks import claimed, gain, speedups
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import ImageTask
 from geartrain.papers.shared.lab import Lab
@@ -63,11 +66,10 @@ def run(lab: Lab) -> Findings:
     best_baseline = min(outcome.runs["HeteroFL"].errors, outcome.runs["FedRolex"].errors, key=fmean)
     ratios = speedups(best_baseline, outcome.runs["MSfusion"].errors)
     return Findings(
-        checks=[
-            claimed("accuracy", gain("lower test error than the better of HeteroFL and FedRolex", ratios, None)),
-            outcome.check_accuracy("MSfusion", "a narrow model"),
-            outcome.check_accuracy("MSfusion", FEWER),
-        ],
+        basis="measured",
+        headline=ratio("lower test error than the better of HeteroFL and FedRolex", ratios),
+        baseline=ratio("a plain narrow model", speedups(best_baseline, outcome.runs["a narrow model"].errors)),
+        others=[outcome.quality("MSfusion", "a narrow model"), outcome.quality("MSfusion", FEWER)],
         tables=outcome.tables(),
         plots=[outcome.plot()],
     )

@@ -7,7 +7,7 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from geartrain.papers.shared.checks import agreement, claimed, gain, inconclusive, parity
+from geartrain.papers.shared.estimates import agreement, ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH, Decay, ImageClassifier, ImageTask
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -94,26 +94,25 @@ def run(lab: Lab) -> Findings:
             speedups[name][gpus] = gpus * single_seconds / lab.simulate(job, strategy).step_time
     most = gpu_counts[-1]
     speedup = most * single_seconds / lab.simulate(jobs[most], VARIABLE_BATCH).step_time
-    speed = gain(f"speedup of {most} GPUs over one, with a dense batch of 128", speedup, PUBLISHED_VARIABLE_SPEEDUP)
+    speed = ratio(f"speedup of {most} GPUs over one, with a dense batch of 128", speedup, PUBLISHED_VARIABLE_SPEEDUP)
 
     outcome = run_recipe(lab, RECIPE)
     outcome.step_times = {"batch 128": single_seconds, "batch 1024": most * single_seconds / speedups["ours"][most]}
-    large = outcome.runs["batch 1024"].metrics
-    mixed = outcome.runs["dense 128"].metrics
-    accuracy = outcome.check_accuracy("batch 1024", "batch 128")
+    accuracy = outcome.quality("batch 1024", "batch 128", TOO_SHORT)
 
     speedup_rows = [[name, *(f"{value:.2f}" for value in values.values())] for name, values in speedups.items()]
     ours = speedups["ours"]
+    published = list(speedups["paper"].values())
     return Findings(
-        checks=[
-            claimed("speed", speed),
-            claimed("accuracy", outcome.check_accuracy("dense 128", "batch 128")),
-            gain(f"speedup of {most} GPUs over one", ours[most], PUBLISHED_SPEEDUPS[most]),
-            agreement(
-                "published speedups on 2, 4 and 8 GPUs", list(ours.values()), list(speedups["paper"].values()), 0.1
-            ),
-            inconclusive(replace(accuracy, published="0.01 lower; we allow that"), TOO_SHORT),
-            parity("final accuracy of dense 128 against batch 1024", mixed, large, 0, lower_is_better=False),
+        basis="predicted",
+        headline=speed,
+        baseline=ratio("DDP", speedups["DDP"][most]),
+        others=[
+            outcome.quality("dense 128", "batch 128"),
+            ratio(f"speedup of {most} GPUs over one", ours[most], PUBLISHED_SPEEDUPS[most]),
+            agreement("published speedups on 2, 4 and 8 GPUs", list(ours.values()), published, 0.1),
+            replace(accuracy, published="0.01 lower"),
+            outcome.quality("dense 128", "batch 1024"),
         ],
         tables=[
             ResultTable("Speedup over one GPU", ["GPUs", *map(str, gpu_counts)], speedup_rows),

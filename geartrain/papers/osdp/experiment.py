@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from geartrain.core.splits import candidate_batch_sizes
 from geartrain.papers.osdp.method import OSDP
-from geartrain.papers.shared.checks import claimed, gain
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.layout_search import GIB, best_batch, titan_server
@@ -89,10 +89,12 @@ def run(lab: Lab) -> Findings:
         "deep, published": PUBLISHED_DEEP,
     }
     return Findings(
-        checks=[
-            claimed("speed", gain("throughput over FSDP's at half the batch, wide model", wide_gain, PUBLISHED_WIDE)),
-            claimed("speed", gain("throughput over FSDP's, deep model", deep_gain, PUBLISHED_DEEP)),
-        ],
+        basis="predicted",
+        headline=ratio("throughput over FSDP's at half the batch, wide model", wide_gain, PUBLISHED_WIDE),
+        baseline=ratio(
+            "FSDP at its best batch", steps["wide, FSDP, best batch"].throughput / steps["wide, FSDP"].throughput
+        ),
+        others=[ratio("throughput over FSDP's, deep model", deep_gain, PUBLISHED_DEEP)],
         tables=[ResultTable("Simulated steps", ["run", "batch", "step [s]", "samples/s", "tensors [GiB]"], rows)],
         plots=[BarPlot("OSDP against FSDP on eight GPUs", ChartAxis(title="throughput over FSDP's"), bars)],
     )

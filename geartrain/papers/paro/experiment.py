@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 from geartrain.papers.paro.method import PaRO
-from geartrain.papers.shared.checks import claimed, gain, within
+from geartrain.papers.shared.estimates import amount, ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import changed_cluster
@@ -24,7 +23,6 @@ SCALING_WORKERS = (16, 32, 64, 128)
 
 PUBLISHED_GAIN = (1.19, 2.5)
 PUBLISHED_HO_RING = 1.365
-ALMOST_LINEAR = 0.9
 
 
 def _strategies(num_microbatches: int) -> dict[str, PaRO]:
@@ -72,13 +70,12 @@ def run(lab: Lab) -> Findings:
     rows = [[name, *(f"{rate:.0f}" for rate in rates.values())] for name, rates in by_link.items()]
     rate_axis = ChartAxis(title="samples per second")
     return Findings(
-        checks=[
-            claimed(
-                "speed",
-                gain(f"throughput of {fastest} over ZeRO-3's", paro.throughput / zero3.throughput, PUBLISHED_GAIN),
-            ),
-            within("predicted scaling efficiency from 16 to 128 GPUs", efficiency, ALMOST_LINEAR, math.inf),
-            gain("predicted speedup of ZeRO-3's collectives by HO-Ring", ho_ring, PUBLISHED_HO_RING),
+        basis="predicted",
+        headline=ratio(f"throughput of {fastest} over ZeRO-3's", paro.throughput / zero3.throughput, PUBLISHED_GAIN),
+        baseline=ratio("ZeRO-2", by_workers["ZeRO-2"][workers] / by_workers["ZeRO-3"][workers]),
+        others=[
+            amount("predicted scaling efficiency from 16 to 128 GPUs", efficiency, published="almost linear"),
+            ratio("predicted speedup of ZeRO-3's collectives by HO-Ring", ho_ring, PUBLISHED_HO_RING),
         ],
         tables=[ResultTable("Predicted samples per second", ["Gbit/s per node", *map(str, links)], rows)],
         plots=[

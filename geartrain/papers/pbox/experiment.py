@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from geartrain.papers.shared.checks import claimed, gain, needs_software
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
@@ -49,22 +49,18 @@ def run(lab: Lab) -> Findings:
 
     # The leaderboard's clusters have no machine with ten links.
     one_machine = f"{ten_links},racks=1,placement=dedicated"
+    today = find_payoff(lab, jobs[best], {"PBox": one_machine}, "bandwidth", measure=f"{best}'s step time")
 
     rows = []
     for model, speedup in speedups.items():
         rows.append([model, f"{1e3 * baseline[model]:,.0f}", f"{1e3 * pbox[model]:,.0f}", f"{speedup:.2f}"])
+    note = "we do not model MXNet's copies and locks"
     return Findings(
-        checks=[
-            claimed(
-                "speed",
-                needs_software(
-                    gain("largest speedup over colocated servers", speedups[best], PUBLISHED_GAIN),
-                    "MXNet's copies and locks",
-                ),
-            ),
-            gain(f"speedup of ten server links over one, {best}", one_link / pbox[best], None),
-        ],
-        today=find_payoff(lab, jobs[best], {"PBox": one_machine}, "bandwidth", measure=f"{best}'s step time"),
+        basis="predicted",
+        headline=ratio("largest speedup over colocated servers", speedups[best], PUBLISHED_GAIN, note),
+        baseline=today.baseline_ratio(speedups[best]),
+        others=[ratio(f"speedup of ten server links over one, {best}", one_link / pbox[best])],
+        today=today,
         tables=[ResultTable("Step time", ["model", "colocated [ms]", "PBox [ms]", "speedup"], rows)],
         plots=[BarPlot("PBox against colocated servers", ChartAxis(title="speedup"), speedups)],
     )

@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.papers.shared.checks import claimed, gain, inconclusive, speedups
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import MNIST_EPOCH, ImageTask
 from geartrain.papers.shared.lab import Lab
@@ -47,19 +50,17 @@ def run(lab: Lab) -> Findings:
     balanced = min(errors["PC-ASGD"], errors["weight 0.1"], key=fmean)
     advantage = speedups(errors["as is"], errors["PC-ASGD"])
     early_advantage = speedups(errors["as is, delay 4"], errors["PC-ASGD, delay 4"])
-    checks = [
-        inconclusive(
-            gain("lower test error than by either predicting or dropping alone", speedups(alone, balanced), None),
-            OUR_FORMULAS,
-        ),
-        claimed(
-            "accuracy",
-            inconclusive(gain("lower test error than with late models as they are", advantage, None), OUR_FORMULAS),
-        ),
-        gain("growth of the advantage from a delay of 4 to 20", speedups(advantage, early_advantage), None),
+    name = "lower test error than by either predicting or dropping alone"
+    others = [
+        ratio(name, speedups(alone, balanced), note=OUR_FORMULAS),
+        ratio("growth of the advantage from a delay of 4 to 20", speedups(advantage, early_advantage)),
+        ratio("only predicting against late models as they are", speedups(errors["as is"], errors["predicting"])),
     ]
-    for name in ("dropping", "predicting"):
-        ratios = speedups(errors["as is"], errors[name])
-        checks.append(inconclusive(gain(f"only {name} against late models as they are", ratios, None), OUR_FORMULAS))
-
-    return Findings(checks=checks, tables=outcome.tables(), plots=[outcome.plot()])
+    return Findings(
+        basis="measured",
+        headline=ratio("lower test error than with late models as they are", advantage, note=OUR_FORMULAS),
+        baseline=ratio("only dropping late models", speedups(errors["as is"], errors["dropping"])),
+        others=others,
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
+    )

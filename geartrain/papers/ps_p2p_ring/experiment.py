@@ -11,7 +11,12 @@ from statistics import fmean
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.compare.compare import compare
 from geartrain.papers.ps_p2p_ring.task import LOCAL_BATCH, mlp_task
-from geartrain.papers.shared.checks import ClaimCheck, claimed, gain, needs_hardware, speedups
+from geartrain.papers.shared.estimates import (
+    PaperEstimate,
+    ratio,
+    speedups,
+    unmeasured,
+)
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import changed_cluster
@@ -40,7 +45,7 @@ StepTimes = dict[str, dict[int, float]]
 
 
 def run(lab: Lab) -> Findings:
-    """Time the architectures for the authors' model. Without an emulated network, simulated times decide."""
+    """Time the architectures for the authors' model. Without an emulated network, it gives simulated times."""
     worker_counts = lab.pick(short=[2], default=[2, 4, 8])
     most = worker_counts[-1]
     workload = task_workload(mlp_task())
@@ -54,7 +59,7 @@ def run(lab: Lab) -> Findings:
     resnet = FullSizeJob(workload="resnet50", cluster="ethernet-10g", workers=most, batch=32 * most)
     overlapped = lab.simulate(resnet, STRATEGIES[RING]).step_time
     sequential = lab.simulate(resnet, f"{STRATEGIES[RING]},overlap=false").step_time
-    other_checks = [gain("simulated speedup of the ring by overlap, ResNet-50", sequential / overlapped, None)]
+    others = [ratio("simulated speedup of the ring by overlap, ResNet-50", sequential / overlapped)]
 
     times = {"Simulated": simulated}
     runs = {}
@@ -63,24 +68,26 @@ def run(lab: Lab) -> Findings:
             runs = {workers: _emulate(lab, workers, REPEATS if workers == most else 1) for workers in worker_counts}
         except (ConfigurationError, RunError) as error:
             reason = str(error).partition("\n")[0]
-            other_checks.append(needs_hardware("order on real processes", "as above", f"an emulated network: {reason}"))
+            others.append(unmeasured("order on real processes", "as above", f"an emulated network: {reason}"))
         else:
             measured = {name: {workers: fmean(runs[workers][name]) for workers in runs} for name in STRATEGIES}
             times = {"Real processes": measured, **times}
 
-    def check(faster: str, slower: str) -> ClaimCheck:
+    def speedup(faster: str, slower: str, note: str = "") -> PaperEstimate:
         name = f"speedup of {faster} over {slower} on {most} workers"
         if runs:
-            return gain(f"measured {name}", speedups(runs[most][slower], runs[most][faster]), None)
-        return gain(f"simulated {name}", simulated[slower][most] / simulated[faster][most], None)
+            return ratio(f"measured {name}", speedups(runs[most][slower], runs[most][faster]), note=note)
+        return ratio(f"simulated {name}", simulated[slower][most] / simulated[faster][most], note=note)
 
     return Findings(
-        checks=[
-            claimed("order", check(RING, PEERS)),
-            claimed("order", check(PEERS, SERVER)),
-            check(RING, SERVER),
-            replace(check(RING, BALANCED_PEERS), published="none; this is our control"),
-            *other_checks,
+        basis="measured" if runs else "predicted",
+        headline=speedup(RING, SERVER),
+        baseline=replace(speedup(BALANCED_PEERS, SERVER), name=BALANCED_PEERS),
+        others=[
+            speedup(RING, PEERS, "it comes from our choice of unequal shards"),
+            speedup(PEERS, SERVER),
+            speedup(RING, BALANCED_PEERS, "this is our control"),
+            *others,
         ],
         tables=[_table(title, step_times) for title, step_times in times.items()],
         plots=[_plot(title, step_times) for title, step_times in times.items()],

@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import harmonic_mean
 
-from geartrain.papers.shared.checks import claimed, gain, speedups
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.image_task import CONSTANT, MNIST_EPOCH, ImageClassifier, ImageTask
 from geartrain.papers.shared.lab import Lab, TrainedRuns
@@ -31,26 +34,30 @@ RECIPE = PaperRecipe(
 
 def run(lab: Lab) -> Findings:
     """Train with each method for the same steps, and count its uploads."""
-    lab.use_seeds(8)  # With three, the verdict differed between processors.
+    lab.use_seeds(8)  # With three, the result differed between processors.
     outcome = run_recipe(lab, RECIPE)
     outcome.set_target_below("SASG", "SGD")
     uploads = {name: _uploads_per_step(outcome.runs[name]) for name in ("SASG", "LASG")}
     uploads["SGD"] = [float(RECIPE.workers)] * len(uploads["SASG"])
-    checks = []
+    savings = {}
     for name, published in PUBLISHED_SAVINGS.items():
-        checks.append(
-            claimed(
-                "communication",
-                gain(f"saving of uploads over {name}", speedups(uploads[name], uploads["SASG"]), published),
-            )
-        )
-    bit_savings = [saving / DENSITY for saving in speedups(uploads["SGD"], uploads["SASG"])]
-    checks.append(claimed("communication", gain("saving of uploaded bits over SGD", bit_savings, None)))
-    checks.append(claimed("accuracy", outcome.check_accuracy("SASG", "SGD")))
+        savings[name] = ratio(f"saving of uploads over {name}", speedups(uploads[name], uploads["SASG"]), published)
+    bit_savings = [saving / DENSITY for saving in savings["SGD"].values]
 
     curves = {name: runs.curve(harmonic_mean(uploads[name])) for name, runs in outcome.runs.items()}
     plot = replace(outcome.plot(), x=ChartAxis(title="uploads, at each method's mean rate"), lines=curves)
-    return Findings(checks=checks, tables=outcome.tables(), plots=[plot])
+    return Findings(
+        basis="measured",
+        headline=savings["SGD"],
+        baseline=ratio("LASG", speedups(uploads["SGD"], uploads["LASG"])),
+        others=[
+            savings["LASG"],
+            ratio("saving of uploaded bits over SGD", bit_savings),
+            outcome.quality("SASG", "SGD"),
+        ],
+        tables=outcome.tables(),
+        plots=[plot],
+    )
 
 
 def _uploads_per_step(trained: TrainedRuns) -> list[float]:

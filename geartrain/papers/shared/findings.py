@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Literal, get_args
+from typing import Literal
 
-from geartrain.papers.shared.checks import ClaimCheck, Effect, Measurement, format_ratios
+from geartrain.papers.shared.estimates import PaperEstimate, Values, format_ratios, ratio
 from geartrain.reports.charts import ChartAxis, display_unit
 
 Topic = Literal[
@@ -22,6 +22,13 @@ Topic = Literal[
     "performance studies and surveys",
 ]
 
+Basis = Literal["measured", "simulated", "predicted"]
+"""Where a number comes from.
+
+A measured one is counted or timed in real training. For a simulated one, real training gives the steps, and the
+simulator their time. A predicted one follows from our cost model: nothing is trained, or formulas give the step time.
+"""
+
 
 @dataclass(frozen=True, kw_only=True)
 class PaperSetting:
@@ -30,6 +37,7 @@ class PaperSetting:
     Attributes:
         short_title: What people call it, such as "CoCoD-SGD".
         citation: Authors, title, year, venue and arXiv number.
+        implemented: What of the paper geartrain has, as a noun phrase.
         strategies: The names of the strategies that implement it.
         claim, claim_source: The headline claim, and where the authors make it, such as "the abstract".
         trained: What is really trained, or None if nothing is.
@@ -38,12 +46,14 @@ class PaperSetting:
         assumed: What we chose because we could not read it, or could not afford it.
         differences: How our implementation differs from the paper's.
         based_on: The parts of the paper and of its code that we read.
-        guessed_setting: Whether we recalled or chose the models, the cluster or the baselines.
+        setting: Whose models, cluster and baselines the experiment has.
+        outside_code: Whose code ours matches, and which part of it. The paper's tests compare it with their outputs.
     """
 
     short_title: str
     citation: str
     topic: Topic
+    implemented: str
     strategies: tuple[str, ...]
     claim: str
     claim_source: str
@@ -52,8 +62,9 @@ class PaperSetting:
     assumed: str
     differences: str
     based_on: str
-    guessed_setting: bool
-    real_speed: str | None = None
+    setting: Literal["the paper's", "recalled or chosen by us"]
+    real_speed: str | None
+    outside_code: str | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,6 +123,10 @@ class TodayComparison:
     text: str
     payoff: Payoff | None = None
 
+    def baseline_ratio(self, method_speedup: float) -> PaperEstimate:
+        """Return the baseline's speedup over a third method, given that of the paper's method."""
+        return ratio(self.baseline, method_speedup / (self.speedup or math.nan))
+
     def as_table(self) -> ResultTable:
         """Return the speedup and, if the cluster was varied, the range in which the method is faster."""
         rows = [["baseline", self.baseline], [f"speedup in {self.measure}", self.text]]
@@ -127,7 +142,7 @@ class TodayComparison:
         return ResultTable("Comparison with common practice", ["quantity", "value"], rows)
 
 
-def against_today(baseline: str, measure: str, ratios: Measurement) -> TodayComparison:
+def against_today(baseline: str, measure: str, ratios: Values) -> TodayComparison:
     """Describe the speedups of the paper's method over `baseline`."""
     values = list(ratios) if isinstance(ratios, Sequence) else [ratios]
     speedup = fmean(values) if all(0 < value < math.inf for value in values) else None
@@ -183,32 +198,28 @@ class Findings:
     """The results of an experiment.
 
     Attributes:
-        checks: The paper's results, against its own baselines. Those that are `claimed` decide the effect.
+        basis: That of the headline, or else of the figure.
+        headline: The main result, against the paper's own baseline. None for a survey or a study, which has its figure.
+        baseline: The same quantity for the nearest simple method, after which it is named.
+        others: The paper's other results, such as the quality that it promises.
         today: For a method that is not on the leaderboard, the comparison with what people run today.
-        tables: The measurements behind the checks.
+        tables: The values behind the estimates.
         plots: The panels of the figure, from top to bottom.
     """
 
-    checks: Sequence[ClaimCheck]
+    basis: Basis
+    headline: PaperEstimate | None = None
+    baseline: PaperEstimate | None = None
+    others: Sequence[PaperEstimate]
     today: TodayComparison | None = None
     tables: Sequence[ResultTable]
     plots: Sequence[LinePlot | BarPlot]
 
     def __post_init__(self) -> None:
-        if not self.claimed_checks:
-            raise ValueError('no check tests the headline claim; mark each that does, like claimed("speed", check)')
+        if (self.headline is None) != (self.baseline is None):
+            raise ValueError("give both a headline and its nearest simple baseline, or neither for a study")
 
     @property
-    def claimed_checks(self) -> list[ClaimCheck]:
-        """The checks that test the headline claim."""
-        return [check for check in self.checks if check.part is not None]
-
-    @property
-    def weakest_check(self) -> ClaimCheck:
-        """The first of `claimed_checks` with the weakest effect, which is that of the whole claim."""
-        return max(self.claimed_checks, key=lambda check: get_args(Effect).index(check.effect))
-
-    @property
-    def seeds(self) -> int:
-        """The fewest seeds behind a part of the claim that depends on any, or else 0."""
-        return min((check.seeds for check in self.claimed_checks if check.seeds), default=0)
+    def estimates(self) -> list[PaperEstimate]:
+        """The headline, if there is one, and the other results."""
+        return [self.headline, *self.others] if self.headline else list(self.others)

@@ -43,7 +43,7 @@ from geartrain.trainer.run.options import RunOptions
 _Value = TypeVar("_Value")
 
 Length = Literal["short", "default"]
-"""How long an experiment is. The short form only shows that it runs, and its verdict means nothing."""
+"""How long an experiment is. The short form only shows that it runs, and its numbers mean nothing."""
 
 _SHORT_STEPS = 4
 

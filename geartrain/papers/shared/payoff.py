@@ -12,8 +12,9 @@ from statistics import fmean
 import numpy as np
 
 from geartrain.common.number_format import format_workers
-from geartrain.papers.shared.checks import Measurement, is_gain
+from geartrain.papers.shared.estimates import Values
 from geartrain.papers.shared.findings import LinePlot, Payoff, TodayComparison, against_today
+from geartrain.papers.shared.intervals import is_gain
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.quantities import QUANTITIES, QuantityName
 from geartrain.papers.shared.tuning import Timeable, step_time, tune
@@ -29,7 +30,7 @@ def find_payoff(
     quantity: QuantityName,
     *,
     measure: str = "step time",
-    sample_ratios: Measurement = 1.0,
+    sample_ratios: Values = 1.0,
     baselines: Sequence[Timeable] = ("ddp",),
     factors: Sequence[float] = (),
 ) -> TodayComparison:
@@ -83,7 +84,7 @@ def find_payoff(
 def winning_ranges(speedups: Callable[[float], Sequence[float]], points: Sequence[float]) -> list[tuple[float, float]]:
     """Return the ranges in which the mean of `speedups(point)` over the seeds is above 1.
 
-    They end at break-even points, or with the rising `points`. A range counts only if a gain is seen somewhere in it.
+    They end at break-even points, or with the rising `points`. A range counts only if it has a clear gain somewhere.
     """
 
     def wins(point: float) -> bool:

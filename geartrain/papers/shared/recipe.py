@@ -12,7 +12,7 @@ from geartrain.common.number_format import format_number
 from geartrain.compare.grid import MAX_STEPS_FACTOR
 from geartrain.compare.targets import end_of_schedule
 from geartrain.core.task.definition import Task
-from geartrain.papers.shared.checks import ClaimCheck, gain, parity, speedups
+from geartrain.papers.shared.estimates import PaperEstimate, Published, paired, ratio, speedups
 from geartrain.papers.shared.findings import LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.reports.charts import ChartAxis
@@ -202,26 +202,18 @@ class Outcome:
         batch_ratio = self.runs[baseline].runs[0].setup.batch / self.runs[name].runs[0].setup.batch
         return [batch_ratio * ratio for ratio in speedups(self.steps(baseline), self.steps(name))]
 
-    def check_speedup(
-        self, lab: Lab, name: str, baseline: str, published: float | tuple[float, float] | None
-    ) -> ClaimCheck:
-        """Check that `name` reaches the target sooner than `baseline`. Both get equal time."""
+    def speedup(self, lab: Lab, name: str, baseline: str, published: Published = "", note: str = "") -> PaperEstimate:
+        """Return how much sooner `name` reaches the target than `baseline`. Both get equal time."""
         self.give_equal_time(lab, name, baseline)
-        if published is not None and self._reaches_target(name):
-            # A baseline that misses the target confirms a figure only if it had that multiple of our time.
-            lowest = published[0] if isinstance(published, tuple) else published
-            steps = lowest * max(self.seconds(name)) / self.step_times[baseline]
-            while not self._reaches_target(baseline) and self._lengthen(lab, baseline, steps):
-                pass
         ratios = speedups(self.seconds(baseline), self.seconds(name))
-        return gain(f"speedup of {name} over {baseline} in {self.measure}", ratios, published)
+        return ratio(f"speedup of {name} over {baseline} in {self.measure}", ratios, published, note)
 
-    def check_accuracy(self, name: str, baseline: str) -> ClaimCheck:
-        """Check that `name` ends at most one point, or 2 % of a loss, behind `baseline` after equal samples."""
-        return self._parity(name, baseline, self.runs[name], "")
+    def quality(self, name: str, baseline: str, note: str = "") -> PaperEstimate:
+        """Return the final quality of `name` beside that of `baseline`, after equal samples."""
+        return replace(self._paired(name, baseline, self.runs[name], ""), note=note)
 
-    def check_accuracy_in_equal_time(self, lab: Lab, name: str, baseline: str) -> ClaimCheck:
-        """Like `check_accuracy`, but `name` may train for as long as `baseline` does.
+    def quality_in_equal_time(self, lab: Lab, name: str, baseline: str) -> PaperEstimate:
+        """Like `quality`, but while `name` is behind, it may train for as long as `baseline` does.
 
         This is for a claim about the time to a target. Beside a speedup in step time, it would count that twice.
         """
@@ -233,7 +225,7 @@ class Outcome:
             runs = affordable[-1] if affordable else self.runs[name]
             if is_as_accurate(runs, self.runs[baseline]) or not self._lengthen(lab, name, steps):
                 detail = f" after {runs.runs[0].setup.max_steps:,} steps" if affordable else ""
-                return self._parity(name, baseline, runs, detail)
+                return self._paired(name, baseline, runs, detail)
 
     def tables(self) -> list[ResultTable]:
         """Return the quality and the step time of each method, and the sources of the recipe."""
@@ -323,12 +315,11 @@ class Outcome:
         self.longer_runs.setdefault(name, []).append(runs)
         return True
 
-    def _parity(self, name: str, baseline: str, ours: TrainedRuns, detail: str) -> ClaimCheck:
+    def _paired(self, name: str, baseline: str, ours: TrainedRuns, detail: str) -> PaperEstimate:
         for method in (name, baseline):
             assert not self.recipe.methods[method].stops_at_target, f"{method} has no final quality"
-        theirs = self.runs[baseline]
         title = f"final {self._metric_name} of {name}{detail} against {baseline}"
-        return parity(title, ours.metrics, theirs.metrics, _margin(theirs), lower_is_better=theirs.lower_is_better)
+        return paired(title, ours.metrics, self.runs[baseline].metrics)
 
     @property
     def _metric_name(self) -> str:
@@ -345,14 +336,10 @@ def run_recipe(lab: Lab, recipe: PaperRecipe) -> Outcome:
 
 
 def is_as_accurate(ours: TrainedRuns, baseline: TrainedRuns) -> bool:
-    """Return whether the mean final quality is within the margin. This chooses between runs, and is no verdict."""
-    difference = fmean(ours.metrics) - fmean(baseline.metrics)
-    shortfall = difference if baseline.lower_is_better else -difference
-    return shortfall <= _margin(baseline)
-
-
-def _margin(baseline: TrainedRuns) -> float:
-    return RELATIVE_LOSS_MARGIN * fmean(baseline.metrics) if baseline.lower_is_better else ACCURACY_MARGIN
+    """Return whether the mean final quality is at most one point, or 2 % of a loss, behind. It chooses between runs."""
+    if baseline.lower_is_better:
+        return fmean(ours.metrics) <= (1 + RELATIVE_LOSS_MARGIN) * fmean(baseline.metrics)
+    return fmean(baseline.metrics) - fmean(ours.metrics) <= ACCURACY_MARGIN
 
 
 def _format_seeds(values: Sequence[float], spec: str, failure: str) -> str:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from geartrain.papers.shared.checks import claimed, format_ratios, gain, within
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.setups import changed_cluster
@@ -15,7 +13,6 @@ from geartrain.reports.charts import ChartAxis
 from geartrain.simulator.workload.pipeline_chunks import with_sequential_blocks
 
 PUBLISHED_SPEEDUP = 2.57
-MIN_RELATIVE_SPEED = 0.95  # a planner that is near the optimum loses to no baseline by more than this
 
 # The testbed and the batches are recalled. Within a machine, the GPUs share PCIe 3.0.
 WORKERS = 8
@@ -83,14 +80,14 @@ def run(lab: Lab) -> Findings:
         for baseline in BASELINES:
             speedups[f"{model}, over {baseline}"] = times[baseline] / times["SPP"]
 
-    largest = gain("largest speedup over the slowest other design", max(speedups.values()), PUBLISHED_SPEEDUP)
-    note = f"but {format_ratios(max(over_best.values()))} over the best"
+    best = max(seconds.values(), key=lambda times: max(times.values()) / times["SPP"])
     return Findings(
-        checks=[
-            claimed("speed", replace(largest, note=note)),
-            within(
-                "smallest speedup over the best other design", min(over_best.values()), MIN_RELATIVE_SPEED, float("inf")
-            ),
+        basis="predicted",
+        headline=ratio("largest speedup over the slowest other design", max(speedups.values()), PUBLISHED_SPEEDUP),
+        baseline=ratio("DDP", max(best.values()) / best["DDP"]),
+        others=[
+            ratio("smallest speedup over the best other design", min(over_best.values())),
+            ratio("largest speedup over the best other design", max(over_best.values())),
         ],
         tables=[ResultTable("Step time [ms]", ["model", *BASELINES, "SPP", "speedup over the best other"], rows)],
         plots=[BarPlot("SPP against other designs", ChartAxis(title="speedup"), speedups)],

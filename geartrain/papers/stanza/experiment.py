@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from geartrain.papers.shared.checks import claimed, gain
+from geartrain.papers.shared.estimates import ratio
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.reports.charts import ChartAxis
@@ -46,8 +46,7 @@ def run(lab: Lab) -> Findings:
             server, stanza = _step_times(lab, model, machines)
             seconds[model, machines] = (server, stanza)
             speedups[model][machines] = server / stanza
-    largest = {machines: max(speedups[model][machines] for model in models) for machines in machine_counts}
-    smallest = {machines: min(speedups[model][machines] for model in models) for machines in machine_counts}
+    smallest = min(speedups[model][most] for model in models)
 
     rows = []
     for model in models:
@@ -56,11 +55,14 @@ def run(lab: Lab) -> Findings:
     lines = {model: list(speedups[model].items()) for model in models}
     lines["paper, largest"] = [(machine_counts[0], LARGEST_SPEEDUP), (most, LARGEST_SPEEDUP)]
     lines["paper, smallest"] = [(machine_counts[0], SMALLEST_SPEEDUP), (most, SMALLEST_SPEEDUP)]
+    best = max(models, key=lambda model: speedups[model][most])
+    ddp = lab.simulate(_job(best, most, workers=most), "ddp").step_time
+    note = "it depends strongly on our choice of one server for eight machines"
     return Findings(
-        checks=[
-            claimed("speed", gain("largest speedup over a parameter server", largest[most], LARGEST_SPEEDUP)),
-            claimed("speed", gain("smallest speedup over a parameter server", smallest[most], SMALLEST_SPEEDUP)),
-        ],
+        basis="predicted",
+        headline=ratio("largest speedup over a parameter server", speedups[best][most], LARGEST_SPEEDUP, note),
+        baseline=ratio("DDP", seconds[best, most][0] / ddp),
+        others=[ratio("smallest speedup over a parameter server", smallest, SMALLEST_SPEEDUP)],
         tables=[ResultTable(f"Step time on {most} machines", ["model", "server [ms]", "Stanza [ms]", "speedup"], rows)],
         plots=[
             LinePlot(

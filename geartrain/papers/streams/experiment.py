@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import math
-from dataclasses import replace
 from statistics import fmean
 
-from geartrain.papers.shared.checks import claimed, gain, speedups, within
+from geartrain.papers.shared.estimates import (
+    amount,
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainingJob
 from geartrain.papers.shared.payoff import find_payoff
@@ -73,14 +75,12 @@ def run(lab: Lab) -> Findings:
     pca_table, pca_factor = _principal_component(lab)
 
     ratios = speedups(_errors(lab, outcome, f"batch {LARGE_ENOUGH_BATCH}"), _errors(lab, outcome, "unlimited"))
-    same_order = within("error with a batch of 256, over an unlimited machine's", ratios, 0, 2)
-    used = within("share of the stream that a batch of 256 uses", 100 * shares[LARGE_ENOUGH_BATCH], 99, math.inf, "%")
-    same_errors = within("largest factor between our PCA errors and the authors'", pca_factor, 1, 3)
-    checks = [
-        claimed("error", replace(same_order, published="the same order")),
-        claimed("keeping up", used),
-        gain("lower error by acceleration, with gossip and a batch of 4,096", acceleration, None),
-        replace(same_errors, published="9 figures of its companion paper, arXiv 2001.01017; we allow 3"),
+    note = "lower is better; dropped samples are only counted, and shorten the training"
+    headline = ratio("error with a batch of 256, over an unlimited machine's", ratios, "same order", note)
+    others = [
+        amount("share of the stream that a batch of 256 uses", 100 * shares[LARGE_ENOUGH_BATCH], "%", "all"),
+        ratio("lower error by acceleration, with gossip and a batch of 4,096", acceleration),
+        ratio("largest factor between our PCA errors and the authors'", pca_factor, "9 figures in arXiv 2001.01017"),
     ]
 
     rows = [[str(batch), f"{100 * (1 - share):.0f}"] for batch, share in shares.items()]
@@ -97,7 +97,10 @@ def run(lab: Lab) -> Findings:
     # Both are exact, so the faster step keeps up with a faster stream.
     job = _full_size(workers, LARGE_ENOUGH_BATCH)
     return Findings(
-        checks=checks,
+        basis="simulated",
+        headline=headline,
+        baseline=ratio(f"a batch of {batches[0]}, which drops samples", fmean(errors[batches[0]]) / fmean(unlimited)),
+        others=others,
         today=find_payoff(lab, job, {"streams": "streams"}, "latency", measure="step time with a batch of 256"),
         tables=[ResultTable("The stream", ["batch", "dropped [%]"], rows), *outcome.tables(), pca_table],
         plots=[plot],

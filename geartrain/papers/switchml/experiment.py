@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from geartrain.papers.shared.checks import agreement, claimed, gain, needs_software
+from geartrain.papers.shared.estimates import agreement, ratio
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH
 from geartrain.papers.shared.lab import FullSizeJob, Lab
@@ -77,25 +77,18 @@ def run(lab: Lab) -> Findings:
         bars[f"{model}, simulated"] = speedups[model]
         bars[f"{model}, published"] = published_switch / published_ring
     name = f"speedup over a ring on {most_workers} workers, for a step without computation"
-    for_sum = gain(name, sum_speedup, PUBLISHED_TRAINING_SPEEDUP)
-    for_cnns = gain("largest speedup over a ring for three CNNs", max(speedups.values()), PUBLISHED_CNN_SPEEDUP)
+    note = "we do not model NCCL over TCP"
+    images = [switch[model].throughput for model in models]
+    published_rates = [PUBLISHED_SUM_RATES[count] for count in worker_counts]
     return Findings(
-        checks=[
-            claimed("speed", needs_software(for_sum, "NCCL over TCP")),
-            needs_software(for_cnns, "NCCL over TCP"),
-            agreement(
-                "images per second with SwitchML",
-                [switch[model].throughput for model in models],
-                [MODELS[model][2] for model in models],
-                TOLERANCE,
-            ),
-            agreement(
-                "summed elements per second",
-                sum_rates,
-                [PUBLISHED_SUM_RATES[count] for count in worker_counts],
-                TOLERANCE,
-            ),
-            claimed("accuracy", outcome.check_accuracy("integer sums", "exact sums")),
+        basis="predicted",
+        headline=ratio(name, sum_speedup, PUBLISHED_TRAINING_SPEEDUP, note),
+        baseline=ratio("ring all-reduce", 1.0),
+        others=[
+            ratio("largest speedup over a ring for three CNNs", max(speedups.values()), PUBLISHED_CNN_SPEEDUP, note),
+            agreement("images per second with SwitchML", images, [MODELS[model][2] for model in models], TOLERANCE),
+            agreement("summed elements per second", sum_rates, published_rates, TOLERANCE),
+            outcome.quality("integer sums", "exact sums"),
         ],
         tables=[
             ResultTable("Images per second", ["model", "SwitchML", "published", "ring", "published ring"], rows),

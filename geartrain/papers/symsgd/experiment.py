@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from geartrain.papers.shared.checks import claimed, gain, needs_hardware
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
+from geartrain.papers.shared.estimates import ratio, unmeasured
 from geartrain.papers.shared.findings import Findings, TodayComparison
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
@@ -52,7 +52,7 @@ def run(lab: Lab) -> Findings:
     epochs = lab.pick(short=1, default=5)
     speedups = {}
     outcomes = {}
-    parity_checks = []
+    accuracies = []
     tables = []
     plots = []
     for name in lab.pick(short=["packages"], default=["packages", "Fashion-MNIST"]):
@@ -81,25 +81,25 @@ def run(lab: Lab) -> Findings:
             is_accurate = is_as_accurate(outcome.runs[label], outcome.runs["sequential"])
             speedups[name, label] = outcome.step_times["sequential"] / outcome.step_times[label] if is_accurate else 0.0
         for label, setting in (("default period", "the default period"), ("asynchronous", "asynchronous updates")):
-            check = outcome.check_accuracy(label, "sequential")
-            parity_checks.append(replace(check, name=f"accuracy with {setting}, {name}"))
+            accuracy = outcome.quality(label, "sequential")
+            accuracies.append(replace(accuracy, name=f"accuracy with {setting}, {name}"))
         tables += outcome.tables()
         plots.append(outcome.plot())
 
     best_task, best_period = max(speedups, key=speedups.__getitem__)
     best_asynchronous = max(speedups[name, "asynchronous"] for name in outcomes)
+    today = _find_payoff(lab, outcomes[best_task], best_period)
     return Findings(
-        checks=[
-            claimed(
-                "speed",
-                gain("best speedup of an epoch, at the final accuracy of sequential SGD", max(speedups.values()), 11),
-            ),
-            claimed("accuracy", outcomes[best_task].check_accuracy(best_period, "sequential")),
-            gain("best speedup of the asynchronous algorithm, at that accuracy", best_asynchronous, 11),
-            *parity_checks,
-            needs_hardware("speedup over HOGWILD!", "2.2x", "16 real cores"),
+        basis="simulated",
+        headline=ratio("best speedup of an epoch, at the final accuracy of sequential SGD", max(speedups.values()), 11),
+        baseline=today.baseline_ratio(max(speedups.values())),
+        others=[
+            outcomes[best_task].quality(best_period, "sequential"),
+            ratio("best speedup of the asynchronous algorithm, at that accuracy", best_asynchronous, 11),
+            *accuracies,
+            unmeasured("speedup over HOGWILD!", "2.2x", "16 real cores"),
         ],
-        today=_find_payoff(lab, outcomes[best_task], best_period),
+        today=today,
         tables=tables,
         plots=plots,
     )

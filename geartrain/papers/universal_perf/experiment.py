@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import geometric_mean
 
-from geartrain.papers.shared.checks import agreement, claimed, gain, needs_hardware, within
+from geartrain.papers.shared.estimates import agreement, amount, ratio, unmeasured
 from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.reports.charts import ChartAxis
@@ -101,18 +101,15 @@ def run(lab: Lab) -> Findings:
     for step, ours, published in zip(on_v100, host_shares, published_shares, strict=True):
         share_rows.append([step.model, str(step.batch), f"{100 * published:.0f}", f"{100 * ours:.0f}"])
     share_headers = ["model", "batch", "published [%]", "simulated [%]"]
+    cnn_times = [step.simulated for step in cnns]
     return Findings(
-        checks=[
-            claimed(
-                "error on four GPUs",
-                needs_hardware("geometric mean error for DLRM on four GPUs", "5.21 %", "real GPUs"),
-            ),
-            within("our predictor's geometric mean error for DLRM on one GPU", error, 0, PUBLISHED_ERROR, "%"),
-            gain("error of the kernels alone over that with host time", kernel_error / error, None),
+        basis="predicted",
+        others=[
+            unmeasured("geometric mean error for DLRM on four GPUs", "5.21 %", "real GPUs"),
+            amount("our predictor's geometric mean error for DLRM on one GPU", error, "%", f"{PUBLISHED_ERROR} %"),
+            ratio("error of the kernels alone over that with host time", kernel_error / error),
             agreement("our predicted share of DLRM's step outside kernels", host_shares, published_shares, 0.15),
-            agreement(
-                "our predicted steps of CNNs", [step.simulated for step in cnns], [step.measured for step in cnns], 0.15
-            ),
+            agreement("our predicted steps of CNNs", cnn_times, [step.measured for step in cnns], 0.15),
         ],
         tables=[
             _step_table(dlrm_steps + cnn_steps),

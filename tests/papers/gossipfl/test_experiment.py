@@ -5,7 +5,7 @@ import pytest
 from geartrain.papers.catalog import load_experiment, recorded_result
 
 
-def test_gossipfl_is_judged_against_the_authors_fedavg():
+def test_gossipfl_is_compared_with_the_authors_fedavg():
     findings = recorded_result("gossipfl").findings
     steps = {row[0]: row[1] for row in findings.tables[0].rows}
     fedavg = load_experiment("gossipfl").RECIPE.methods["FedAvg"]
@@ -13,4 +13,4 @@ def test_gossipfl_is_judged_against_the_authors_fedavg():
     assert (fedavg.task.lr, fedavg.is_tuned) == (0.05, False)
     # FedAvg sends the model once in 86 steps, and GossipFL a hundredth of it in each.
     saving = (int(steps["FedAvg"]) / 86) / (int(steps["GossipFL"]) / 100)
-    assert findings.checks[0].value == pytest.approx(saving, rel=0.02)
+    assert findings.others[0].value == pytest.approx(saving, rel=0.02)

@@ -9,7 +9,7 @@ from scipy import stats
 
 import geartrain as gt
 from geartrain.compare.tuner import TuningScore
-from geartrain.papers.shared.checks import MIN_GAIN
+from geartrain.papers.shared.intervals import MIN_GAIN
 from geartrain.papers.shared.leaderboard import record, training, update
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard
 from geartrain.papers.shared.leaderboard.jobs import CPU_NETWORKS, JOBS, PREDICTED_JOBS, SEEDS, TRAINED_JOBS, TrainedJob

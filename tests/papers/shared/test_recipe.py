@@ -128,37 +128,36 @@ def race(our_steps, baseline_steps, baseline_step_time):
 
 
 @pytest.mark.parametrize(
-    ("our_steps", "baseline_steps", "baseline_step_time", "published", "lengths", "speedup"),
+    ("our_steps", "baseline_steps", "baseline_step_time", "lengths", "speedup"),
     [
-        (90, 80, 5, None, [[100], [100]], 400 / 90),
-        (150, 80, 5, None, [[100, 200], [100]], 400 / 150),
-        (900, 80, 5, None, [[100, 200, 400, 500], [100]], 0),
-        (150, 80, 1, None, [[100], [100]], 0),
-        (90, 150, 0.25, None, [[100], [100, 200]], 37.5 / 90),
-        (150, 120, 5, None, [[100, 200], [100]], None),
-        (90, 135, 1, 3, [[100], [100, 200]], 1.5),
+        (90, 80, 5, [[100], [100]], 400 / 90),
+        (150, 80, 5, [[100, 200], [100]], 400 / 150),
+        (900, 80, 5, [[100, 200, 400, 500], [100]], 0),
+        (150, 80, 1, [[100], [100]], 0),
+        (90, 150, 0.25, [[100], [100, 200]], 37.5 / 90),
+        (150, 120, 5, [[100, 200], [100]], None),
     ],
 )
 def test_no_speedup_rests_on_a_run_that_could_still_win(
-    our_steps, baseline_steps, baseline_step_time, published, lengths, speedup
+    our_steps, baseline_steps, baseline_step_time, lengths, speedup
 ):
     lab, outcome = race(our_steps, baseline_steps, baseline_step_time)
-    assert outcome.check_speedup(lab, "ours", "exact", published).value == pytest.approx(speedup)
+    assert outcome.speedup(lab, "ours", "exact").value == pytest.approx(speedup)
     assert list(lab.lengths.values()) == lengths
     assert len(outcome.tables()[0].rows) == sum(map(len, lengths))
 
 
-def test_a_run_that_could_win_beyond_the_limit_gives_no_verdict():
+def test_a_run_that_could_win_beyond_the_limit_gives_no_speedup():
     lab, outcome = race(5000, 80, 100)
     with pytest.raises(RunError):
-        outcome.check_speedup(lab, "ours", "exact", None)
+        outcome.speedup(lab, "ours", "exact")
 
 
-@pytest.mark.parametrize(("baseline_step_time", "effect"), [(1.5, "not seen"), (3, "seen")])
-def test_accuracy_gets_equal_time_only_if_asked(baseline_step_time, effect):
+@pytest.mark.parametrize(("baseline_step_time", "accuracy"), [(1.5, 0.6), (3, 0.8)])
+def test_accuracy_gets_equal_time_only_if_asked(baseline_step_time, accuracy):
     lab, outcome = race(200, 100, baseline_step_time)
-    assert outcome.check_accuracy_in_equal_time(lab, "ours", "exact").effect == effect
-    assert outcome.check_accuracy("ours", "exact").effect == "not seen"
+    assert outcome.quality_in_equal_time(lab, "ours", "exact").value == pytest.approx(accuracy)
+    assert outcome.quality("ours", "exact").value == pytest.approx(0.4)
 
 
 def test_saved_runs_serve_another_paper_but_not_another_task(tmp_path):

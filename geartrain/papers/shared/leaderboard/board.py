@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.papers.shared.checks import MIN_GAIN
-from geartrain.papers.shared.intervals import Interval, ratio_interval
+from geartrain.papers.shared.intervals import MIN_GAIN, Interval, ratio_interval
 from geartrain.papers.shared.leaderboard.jobs import JOBS, Job, NamedNetwork, TrainedJob
 from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, TUNED_DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.record import Measurement, load_row

@@ -20,7 +20,7 @@ from geartrain.compare.single_run import execute_run
 from geartrain.compare.tuner import TuningScore, step_limit, tune
 from geartrain.core.options.formatting import format_options
 from geartrain.core.results.run_result import RunResult
-from geartrain.papers.shared.checks import MIN_GAIN
+from geartrain.papers.shared.intervals import MIN_GAIN
 from geartrain.papers.shared.lab import FullSizeJob, TrainedRuns
 from geartrain.papers.shared.leaderboard.jobs import SEEDS, TUNING_SEED, NamedNetwork, TrainedJob
 from geartrain.papers.shared.leaderboard.method import ONE_WORKER, RankedMethod
