@@ -18,7 +18,8 @@ data sheets for what they did not measure.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import json
+from dataclasses import asdict, dataclass
 from typing import get_args
 
 from geartrain.simulator.cluster import load_device
@@ -117,10 +118,18 @@ def _origins(name: str, measured: Rates) -> dict[str, str]:
     return found
 
 
+def to_json(profile: DeviceProfile) -> str:
+    """Return the text that `load_profile` reads."""
+    data = asdict(profile)
+    data["device"] = profile.device.model_dump(mode="json")
+    data["curves"] = {kind: curve.points for kind, curve in profile.curves.items()}
+    return json.dumps(data, indent=1) + "\n"
+
+
 def main() -> None:
     BUILTIN_PROFILES_DIR.mkdir(exist_ok=True)
     for name in DEVICES:
-        make(name).save(BUILTIN_PROFILES_DIR / f"{name}.json")
+        (BUILTIN_PROFILES_DIR / f"{name}.json").write_text(to_json(make(name)), encoding="utf-8")
         print(BUILTIN_PROFILES_DIR / f"{name}.json")
 
 

@@ -14,7 +14,7 @@ from geartrain.auto.job import AutoJob, has_local_data
 from geartrain.auto.links import LinkProbe
 from geartrain.auto.search import AutoSearch
 from geartrain.common.errors import StrategyError
-from geartrain.common.units import format_memory, format_time
+from geartrain.common.units import format_time
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import replace_options
@@ -28,7 +28,6 @@ from geartrain.strategies.registry import parse
 
 _MAX_LISTED_VALUES = 8
 _EXACT = "exact training, so no loss of quality"
-_ON_ONE_MACHINE = "this run uses a single machine"
 
 _CHOICE_TOKEN = re.compile(
     r"(replicate=)?(single|ddp|local_sgd|fsdp|hsdp|parallel)"
@@ -101,7 +100,9 @@ def choose(job: AutoJob) -> Choice:
     placement = spec.placement()
 
     headline = f"about {format_time(forecast.step_time)} a step"
-    reasons = {"Baseline": _describe_baseline(job, best, search.single_machine, forecast)}
+    reasons = {}
+    if job.placement.num_nodes > 1 or not best.is_exact:
+        reasons["Baseline"] = _describe_baseline(job, best, search.single_machine, forecast)
     reasons["Quality"] = _describe_quality(best, search.best_exact(), forecast)
     if best.ranks != job.all_ranks:
         reasons["Nodes"] = _describe_nodes(job, best)
@@ -113,14 +114,10 @@ def choose(job: AutoJob) -> Choice:
         if best.layout.num_microbatches > 1 and job.fixed_layout is None:
             reasons["Batch"] += f", in micro-batches of at most {math.ceil(max(sizes) / best.layout.num_microbatches)}"
     if best.prediction.verdict == "tight":
-        reasons["Layout"] = f"it needs {format_likely_memory_use(best.prediction)}, and may run out of memory"
+        needed = format_likely_memory_use(best.prediction)
+        reasons["Layout"] = f"{best.layout.describe()}; it needs {needed}, and may run out of memory"
     elif search.plain.verdict != "fits":
-        memory = search.plain.peak_memory
-        needed = format_memory(memory.required_high)
-        reasons["Layout"] = (
-            f"without micro-batches or activation checkpointing, ddp on all workers would need up to {needed} "
-            f"of a device's {format_memory(memory.limit or 0)}"
-        )
+        reasons["Layout"] = best.layout.describe()
     elif spec != search.plain.spec and job.placement.num_workers > 1:
         headline += f", against {format_time(search.plain.step_time)} for ddp on all workers"
     return Choice(
@@ -138,10 +135,10 @@ def choose_by_memory(job: AutoJob, reason: str) -> Choice:
     """Return an exact strategy for all workers that fits in memory, for a job whose speeds were not measured."""
     search = AutoSearch(job)
     strategy = _strategy_to_run(job, search.simplest(), search)
-    baseline = "not compared with a single machine"
-    if job.placement.num_nodes == 1:
-        baseline = _ON_ONE_MACHINE
-    return Choice(strategy=strategy, headline=reason, reasons={"Baseline": baseline, "Quality": _EXACT})
+    reasons = {"Quality": _EXACT}
+    if job.placement.num_nodes > 1:
+        reasons = {"Baseline": "not compared with a single machine", **reasons}
+    return Choice(strategy=strategy, headline=reason, reasons=reasons)
 
 
 def describe_forecast(forecast: Forecast) -> dict[str, str]:
@@ -177,7 +174,7 @@ def single_as_ddp(strategy: Strategy) -> Strategy:
 def _strategy_to_run(job: AutoJob, candidate: AutoCandidate, search: AutoSearch) -> Strategy:
     """Return the candidate's strategy in the form that also suits other numbers of workers."""
     strategy = candidate.prediction.spec.with_explicit_stages().strategy
-    if job.is_elastic or job.fixed_layout is not None or job.placement.num_workers == 1:
+    if job.is_elastic or job.fixed_layout is not None:
         strategy = single_as_ddp(strategy)
     if job.fixed_layout is not None:
         return replace_options(strategy, num_microbatches=job.fixed_layout.num_microbatches)
@@ -222,8 +219,6 @@ def _forecast(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None) -
 
 def _describe_baseline(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None, forecast: Forecast) -> str:
     if single is not None and best.ranks == single.ranks and best.is_exact:
-        if job.placement.num_nodes == 1:
-            return _ON_ONE_MACHINE
         return f"this is the best single machine, {forecast.single_machine}; more nodes would gain little or nothing"
     text = _compare_speed(forecast)
     if forecast.speedup is not None and forecast.speedup < 1 and job.reason_to_keep_all_nodes:

@@ -47,7 +47,7 @@ ComputeModelFlag = Annotated[
     typer.Option(
         metavar="MODEL",
         help='How compute time is estimated: fitted, roofline[:efficiency=0.5], "constant:10 us" a kernel, '
-        "profile:FILE, measured (of a task, on this machine). "
+        "profile:v100 (or a100, p100), measured (of a task, on this machine). "
         "(default: measured for a task on cluster local, fitted otherwise)",
     ),
 ]

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, Literal, TypeVar
 
 import torch
-import torch.distributed as dist
 
 from geartrain.core.trace.incremental_logs import LogSegment, LogSegmenter
 from geartrain.core.trace.rank_log import RankLog
@@ -246,10 +245,6 @@ class ControlPlane(ABC):
         They do not affect training, so a simulation that reads the clock only in this way can be replayed.
         """
         return now()
-
-    def abort_group(self, group: dist.ProcessGroup) -> None:
-        """Close a process group that has lost a rank, so that the ranks blocked on it are notified."""
-        return
 
     @abstractmethod
     def current_rank_log(self) -> RankLog:

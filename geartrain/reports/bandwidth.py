@@ -151,7 +151,7 @@ def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> al
     x = ChartAxis(title=axis_title(first, "bandwidth"), quantity="rate", log=True)
     y = ChartAxis(title="time to target", quantity="time", log=True)
     marks = [(found.bandwidth / 1.08, found.bandwidth * 1.08) for found in find_crossovers(sweep)]
-    return line_chart(series, x, y, winners=winners, winner_changes=marks)
+    return line_chart(series, x, y, ringed=winners, winner_changes=marks)
 
 
 def _line_segments(entries: Sequence[tuple[float, Entry]], styles: LineStyles) -> Iterator[LineSeries]:

@@ -172,8 +172,8 @@ def line_chart(
     y: ChartAxis,
     *,
     target: float | None = None,
-    winners: Sequence[tuple[float, float]] = (),
-    winner_label: str = "best strategy",
+    ringed: Sequence[tuple[float, float]] = (),
+    ring_label: str = "best strategy",
     winner_changes: Sequence[tuple[float, float]] = (),
     events: Sequence[tuple[float, str]] = (),
 ) -> alt.LayerChart:
@@ -181,7 +181,7 @@ def line_chart(
 
     Args:
         target: The height of a dashed line.
-        winners, winner_label: Points to draw a ring around, and what the legend calls them.
+        ringed, ring_label: Points to draw a ring around, and what the legend calls them.
         winner_changes: Ranges of x to shade.
         events: Positions on the x axis to mark with a vertical line, and their labels.
     """
@@ -258,11 +258,11 @@ def line_chart(
     layers.append(_single_mark_chart(points, {"type": "line", **clip}, detail={"field": "line"}, **stroke, **shared))
     marker = {"type": "point", "size": 45, **clip}
     layers.append(_single_mark_chart(markers, marker, shape=shape, opacity=_unscaled_encoding("opacity"), **shared))
-    if winners:
-        rings = [{"x": px, "y": py, "role": winner_label} for px, py in winners]
+    if ringed:
+        rings = [{"x": px, "y": py, "role": ring_label} for px, py in ringed]
         ring = {"type": "point", "size": 300, "strokeWidth": 1.2, "opacity": 1}
         legend = _TOP_LEGEND | {"symbolSize": 150}
-        outline = _color_encoding("role", {winner_label: COLORS["text"]}) | {"legend": legend}
+        outline = _color_encoding("role", {ring_label: COLORS["text"]}) | {"legend": legend}
         layers.append(_single_mark_chart(rings, ring, stroke=outline, x=shared["x"], y=shared["y"]))
     return _overlay_layers(layers, height=200)
 

@@ -20,7 +20,6 @@ from pathlib import Path
 from geartrain.cli.main import main
 from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.core.trace.run_files import checksummed_json
-from geartrain.simulator.compute.device_profile import BUILTIN_PROFILES_DIR
 from tests.fuzzing import mutations
 
 ROOT = Path(__file__).parents[2]
@@ -61,7 +60,7 @@ QWEN2 = {
     "attn_implementation": "sdpa",
     "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0},
 }
-COMPUTE = ("roofline:efficiency=0.5", "constant:10 us", "profile:v100", "profile:device.json")
+COMPUTE = ("roofline:efficiency=0.5", "constant:10 us", "profile:v100")
 
 
 @cache
@@ -172,22 +171,8 @@ def configuration(random, folder):
 
 
 def compute(random, folder):
-    text = mutations.text(random, random.choice(COMPUTE[:3]))
+    text = mutations.text(random, random.choice(COMPUTE))
     return ["predict", "--workload", _model(folder), "--workers", "1", "--compute", text]
-
-
-def profile(random, folder):
-    data = json.loads((BUILTIN_PROFILES_DIR / random.choice(("v100.json", "a100.json"))).read_text())
-    (folder / "device.json").write_text(mutations.data(random, data), encoding="utf-8")
-    return [
-        "predict",
-        "--workload",
-        _model(folder),
-        "--workers",
-        "1,2",
-        "--compute",
-        f"profile:{folder / 'device.json'}",
-    ]
 
 
 def bandwidths(random, folder):
@@ -282,7 +267,7 @@ CASES = {
     case.__name__: case
     for case in (
         *(cluster, device, predict_cluster, strategy, one_strategy, strategy_file, numbers, workload, configuration),
-        *(compute, profile, bandwidths, report),
+        *(compute, bandwidths, report),
         *(export, resume, transformers_config),
     )
 }

@@ -2,28 +2,23 @@
 
 import json
 import re
-import shutil
 from functools import reduce
 from operator import getitem
 from pathlib import Path
 
 import pytest
 
-from geartrain.simulator.compute.device_profile import BUILTIN_PROFILES_DIR
-from tests.fuzzing.commands import MODEL, QWEN2, RUN, call, edit_file, write_comparison
+from tests.fuzzing.commands import QWEN2, RUN, call, edit_file, write_comparison
 from tests.printed_text import unwrapped
 
 EXPORT, RESUME = "report runs --to csv:tables", "compare --resume runs --jobs 1"
-PREDICT = "predict --workload model.py:small --workers 1"
-PROFILE, CONFIG = f"{PREDICT} --compute profile:v100.json", "predict --workload hf:qwen2.json"
+CONFIG = "predict --workload hf:qwen2.json"
 
 
 @pytest.fixture(autouse=True)
 def valid_files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_comparison(tmp_path / "runs")
-    shutil.copy(BUILTIN_PROFILES_DIR / "v100.json", tmp_path)
-    Path("model.py").write_text(MODEL)
     Path("qwen2.json").write_text(json.dumps(QWEN2))
     Path("llama.json").write_text(json.dumps({**QWEN2, "model_type": "llama"}))
 
@@ -42,8 +37,6 @@ def valid_files(tmp_path, monkeypatch):
         (RESUME, "runs/baselines.json", "local", {"step_time": "fast", "fits": True}, "a number"),
         (RESUME, "runs/compute.json", "entries[1].seconds", -1, "a number greater than or equal to 0"),
         (RESUME, "runs/grid.json", "arguments.target_loss", "9", "a number"),
-        (PROFILE, "v100.json", "queued", "no", "true or false"),
-        (PROFILE, "v100.json", "curves.product", [[2, 1], [1, 2]], "[bytes, seconds]"),
         ("predict --workload hf:llama.json", "llama.json", "tie_word_embeddings", "false", "true or false"),
         (CONFIG, "qwen2.json", "hidden_size", "64", "an integer"),
         (CONFIG, "qwen2.json", "num_hidden_layers", 2**31, "a number less than or equal to 1000"),
@@ -66,9 +59,3 @@ def test_wrong_step_is_named_by_line_and_nothing_is_exported():
     code, output = call(EXPORT.split())
     assert code == 2 and re.search(r"steps.jsonl.*line 2.*loss: expected a number, got 'low'", unwrapped(output))
     assert not Path("tables").exists()
-
-
-def test_unknown_key_in_profile_is_rejected():
-    edit_file(Path("v100.json"), lambda profile: {**profile, "queud": True})
-    code, output = call(PROFILE.split())
-    assert code == 2 and "queud: unknown key" in unwrapped(output)

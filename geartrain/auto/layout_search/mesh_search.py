@@ -107,7 +107,12 @@ class MeshSearch:
         if bounds is not None and bounds.verdict(layout) != "fits":
             return False
         prediction = self._predict_layout(layout)
-        return prediction is not None and prediction.verdict == "fits"
+        return prediction is not None and self._has_room(prediction)
+
+    def _has_room(self, prediction: Prediction) -> bool:
+        if self._predict.request.must_surely_fit:
+            return prediction.surely_fits
+        return prediction.verdict == "fits"
 
     def _fits_with_less_recomputation(self, layout: CandidateLayout) -> bool:
         modes = self._space.checkpoints
@@ -360,9 +365,10 @@ class MeshSearch:
             prediction = self._predict_layout(layout)
             if prediction is None:
                 return
-            if prediction.fits and self._has_host_memory(prediction):
+            fits = prediction.surely_fits if self._predict.request.must_surely_fit else prediction.fits
+            if fits and self._has_host_memory(prediction):
                 yield PredictedLayout(prediction=prediction, layout=layout)
-            if prediction.verdict == "fits":
+            if self._has_room(prediction):
                 return
 
     def _has_host_memory(self, prediction: Prediction) -> bool:

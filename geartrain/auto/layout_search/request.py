@@ -27,6 +27,7 @@ class LayoutRequest:
         layout_space: The parallel layouts to choose from.
         prunes: False predicts every layout that the search tries. Tests compare the results of both.
         limits_unknown_host_memory: Whether offloading must fit in a typical host if the cluster states no host memory.
+        must_surely_fit: Whether the whole range of a layout's memory must fit, and not just its estimate.
     """
 
     workload: Workload
@@ -36,6 +37,7 @@ class LayoutRequest:
     layout_space: LayoutSearchSpace = field(default_factory=LayoutSearchSpace)
     prunes: bool = True
     limits_unknown_host_memory: bool = True
+    must_surely_fit: bool = False
 
     @property
     def framework_profile(self) -> FrameworkProfile:

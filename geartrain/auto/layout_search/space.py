@@ -119,6 +119,11 @@ class CandidateLayout:
             cpu_offload=self.cpu_offload,
         )
 
+    def describe(self) -> str:
+        """Return the mesh, the options and the size of a micro-batch as text."""
+        samples = math.ceil(self.batch / (self.dp * self.num_microbatches))
+        return ", ".join([self.describe_mesh(), *self.describe_options(), f"micro-batches of {samples}"])
+
     def describe_mesh(self) -> str:
         """Return the parallel degrees as text, such as "DP 4 x FSDP 8 x TP 2"."""
         sharded = {"zero1": "ZeRO-1 DP", "zero2": "ZeRO-2 DP"}.get(self.sharding, "FSDP")

@@ -1,4 +1,4 @@
-"""Per-kernel device profiles stored as JSON, and the compute model based on them."""
+"""The built-in per-kernel device profiles, and the compute model based on them."""
 
 from __future__ import annotations
 
@@ -6,17 +6,14 @@ import json
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any
 
-from pydantic import AfterValidator, ConfigDict, Field, with_config
+from pydantic import TypeAdapter
 
-from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.input_files import read_json, record_input_file, validate_data
+from geartrain.common.errors import UnknownNameError
 from geartrain.common.op_cost import OpCost
-from geartrain.common.output_files import write_files_atomically
-from geartrain.common.units import BANDWIDTH, BYTE_SIZE
 from geartrain.simulator.cluster.device import Device, is_same_device_model
 from geartrain.simulator.compute.async_launch import HostAndDeviceClocks, KernelLaunch
 from geartrain.simulator.compute.embedding_lookup import lookup_seconds
@@ -28,24 +25,10 @@ from geartrain.simulator.compute.matmul_dims import (
 )
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.simulator.compute.op_table import (
-    FlopOrByteCount,
     Seconds,
 )
 
-_FILE_FORMAT_TAG = "geartrain profile 1"
-_MAX_FILE_BYTES = 2**28  # chosen
 BUILTIN_PROFILES_DIR = Path(__file__).parent / "profiles"
-_JSON_NATIVE_FIELDS = (
-    "name",
-    "host",
-    "date",
-    "num_threads",
-    "source",
-    "queued",
-    "origins",
-    "cache",
-    "cache_rate",
-)
 _STRATEGY_OPS = frozenset({"add", "copy", "merge", "move", "quantise", "reduce", "restore", "squares", "update"})
 """Names of the non-ATen operations, such as quantization, whose time distributed strategies add to a step."""
 
@@ -99,88 +82,22 @@ class DeviceProfile:
     cache: int | None = None
     cache_rate: float | None = None
 
-    def save(self, path: str | Path) -> None:
-        """Write the profile as JSON."""
-        write_files_atomically({Path(path): self.to_json().encode()})
-
-    def to_json(self) -> str:
-        """Return the profile as a JSON string."""
-        data = {
-            "format": _FILE_FORMAT_TAG,
-            **{name: getattr(self, name) for name in _JSON_NATIVE_FIELDS},
-            "device": self.device.model_dump(mode="json"),
-            "curves": {kind: curve.points for kind, curve in self.curves.items()},
-            "fits": {key: asdict(fit) for key, fit in self.fits.items()},
-            "overheads": {key: value for key, value in asdict(self.overheads).items()},
-        }
-        return json.dumps(data, indent=1) + "\n"
-
-    @classmethod
-    def load(cls, path: str | Path) -> DeviceProfile:
-        """Load a profile written by `save`. Raises `ConfigurationError` if it is missing or invalid."""
-        data = read_json(path, "device profile", ConfigurationError, _MAX_FILE_BYTES)
-        record_input_file(path)
-        return cls._from_json_data(data, repr(str(path)))
-
-    @classmethod
-    def _from_json_data(cls, data: Any, location: str) -> DeviceProfile:
-        parsed = validate_data(_ProfileFileSchema, data, location, "device profile", ConfigurationError)
-        return cls(
-            **{name: getattr(parsed, name) for name in _JSON_NATIVE_FIELDS},
-            device=parsed.device,
-            curves={kind: KernelTimeCurve(points) for kind, points in parsed.curves.items()},
-            fits=parsed.fits,
-            overheads=parsed.overheads,
-        )
-
-
-def _validate_time_curve(points: tuple[tuple[float, float], ...]) -> tuple[tuple[float, float], ...]:
-    try:
-        return KernelTimeCurve(points).points
-    except ConfigurationError:
-        raise ValueError("expected [bytes, seconds] points that are positive and increasing in both values") from None
-
-
-@with_config(ConfigDict(extra="forbid"))
-@dataclass(frozen=True, kw_only=True)
-class _ProfileFileSchema:
-    """The schema of a profile file; see `DeviceProfile`."""
-
-    format: Literal["geartrain profile 1"]
-    name: str
-    host: str
-    date: str
-    num_threads: int
-    source: str
-    queued: bool
-    origins: Mapping[str, str]
-    cache: Annotated[int, Field(ge=1, le=BYTE_SIZE.max_value)] | None
-    cache_rate: Annotated[float, Field(ge=BANDWIDTH.min_value, le=BANDWIDTH.max_value)] | None
-    device: Device
-    curves: Mapping[
-        KernelClass, Annotated[tuple[tuple[FlopOrByteCount, Seconds], ...], AfterValidator(_validate_time_curve)]
-    ]
-    fits: Mapping[str, MatmulTimeFit]
-    overheads: HostOverheads
-
 
 def list_profiles() -> list[str]:
     """Return the names of the built-in profiles."""
     return sorted(path.stem for path in BUILTIN_PROFILES_DIR.glob("*.json"))
 
 
-def load_profile(name_or_path: str) -> DeviceProfile:
-    """Load a built-in profile by name, or a profile file by path.
-
-    Raises:
-        UnknownNameError: If there is no built-in profile of that name.
-        ConfigurationError: If the file is not a valid profile.
-    """
-    if name_or_path.endswith(".json") or "/" in name_or_path:
-        return DeviceProfile.load(name_or_path)
-    if name_or_path not in list_profiles():
-        raise UnknownNameError("profile", name_or_path, [*list_profiles(), "FILE.json"])
-    return DeviceProfile.load(BUILTIN_PROFILES_DIR / f"{name_or_path}.json")
+def load_profile(name: str) -> DeviceProfile:
+    """Load a built-in profile. Raises `UnknownNameError` if there is none of that name."""
+    if name not in list_profiles():
+        raise UnknownNameError("profile", name, list_profiles())
+    data = json.loads((BUILTIN_PROFILES_DIR / f"{name}.json").read_text(encoding="utf-8"))
+    data["device"] = Device.model_validate(data["device"])
+    data["curves"] = {kind: KernelTimeCurve(tuple(map(tuple, points))) for kind, points in data["curves"].items()}
+    data["fits"] = TypeAdapter(dict[str, MatmulTimeFit]).validate_python(data["fits"])
+    data["overheads"] = HostOverheads(**data["overheads"])
+    return DeviceProfile(**data)
 
 
 @dataclass(frozen=True)
@@ -198,19 +115,17 @@ class ProfiledCompute(ComputeModel):
 
     Args:
         profile: Device profile.
-        path: Name or path passed to `load_profile`, if any.
 
     Example:
-        ProfiledCompute(load_profile("FILE.json")).seconds(OpCost("aten.relu.default", 0.0, 8e6), device)
+        ProfiledCompute(load_profile("v100")).seconds(OpCost("aten.relu.default", 0.0, 8e6), device)
     """
 
     profile: DeviceProfile
-    path: str = ""
     _cache: dict[Any, float] = field(default_factory=dict, init=False, repr=False, compare=False)
     _unprofiled_ops: dict[Any, str] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __str__(self) -> str:
-        return f"profile:{self.path or self.profile.name}"
+        return f"profile:{self.profile.name}"
 
     @property
     def is_async(self) -> bool:

@@ -21,7 +21,7 @@ from geartrain.simulator.compute.op_table import TimingTable
 def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -> ComputeModel:
     """Parse a compute model from a string in one of these forms.
 
-        fitted | roofline[:efficiency=0.5] | constant:10 us | profile:NAME | profile:FILE | measured
+        fitted | roofline[:efficiency=0.5] | constant:10 us | profile:NAME | measured
 
     Args:
         text: String to parse.
@@ -37,7 +37,7 @@ def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -
     if kind == "profile" and rest:
         from geartrain.simulator.compute.device_profile import ProfiledCompute, load_profile
 
-        return ProfiledCompute(load_profile(rest), path=rest)
+        return ProfiledCompute(load_profile(rest))
     if text == "measured":
         if measure is None:
             raise ConfigurationError("'measured' needs a task to run; for a workload, use 'fitted' or 'profile:NAME'")
@@ -47,7 +47,7 @@ def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -
         "roofline",
         "roofline:efficiency=0.5",
         "constant:10 us",
-        "profile:NAME|FILE",
+        "profile:NAME",
         "measured",
     ]
     raise UnknownNameError("compute model", text, known)

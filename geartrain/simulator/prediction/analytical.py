@@ -71,7 +71,7 @@ def predict_choice(spec: RunSpec, choice: ChosenRun, estimate: Callable[[RunSpec
     """Return what `estimate` predicts for the run that a strategy such as `auto` has chosen for `spec`."""
     prediction = estimate(choice.spec)
     notes = (f"{spec.strategy.name} chose {choice.strategy}", *prediction.notes)
-    return replace(prediction, spec=spec, choice=choice, notes=notes)
+    return replace(prediction, spec=replace(spec, batch=choice.spec.batch), choice=choice, notes=notes)
 
 
 def step_overheads(

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
+from geartrain.common.options import Option
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.error_range import ErrorRange, has_experts
 from geartrain.simulator.prediction.run_spec import RunSpec
@@ -23,10 +24,13 @@ _DISPLAY_NAMES = {
 }
 
 
-def describe_training_settings(workload: Workload) -> str:
+def describe_training_settings(workload: Workload, casts_parameters: bool = False) -> str:
     """Return the precision, attention kernel, sequence length, optimizer and adapters of a workload as text."""
     recipe = workload.recipe
-    parts = [_effective_precision(workload).replace("_mixed", " mixed precision")]
+    precision = _effective_precision(workload).replace("_mixed", " mixed precision")
+    if casts_parameters:
+        precision += " with 16-bit parameters"
+    parts = [precision]
     if recipe.attention:
         parts.append(_DISPLAY_NAMES[recipe.attention])
     if recipe.seq_len:
@@ -88,6 +92,8 @@ def list_caveats(spec: RunSpec) -> list[str]:
         )
     if spec.workload.recipe.optimizer == "muon" and spec.strategy.splits_model:
         caveats.append("not modeled: Muon gathers each sharded matrix for its update, which takes more time")
+    if spec.has_default_batch and spec.offloads_state and not spec.strategy.may_use_microbatches(spec.ranks):
+        caveats.append(f"offloading is slow with the small default batch; give {Option('batch')} and micro-batches")
     lora = spec.workload.recipe.lora
     if lora and lora.quantizer and not lora.quantize_experts and has_experts(spec.workload):
         caveats.append("Transformers keeps experts in 16 bits; for other trainers, try MODEL:quantize_experts=true")
@@ -113,7 +119,12 @@ def describe_assumptions(spec: RunSpec) -> str:
         framework += " with a fused loss"
     elif options.items:
         framework += f" ({options.join(', ')})"
-    return f"{framework}, {describe_training_settings(spec.workload_in_compute_dtype)}"
+    return f"{framework}, {describe_training_settings(spec.workload_in_compute_dtype, spec.casts_parameters)}"
+
+
+def describe_devices(spec: RunSpec) -> str:
+    """Return the kinds of device in the cluster of a run."""
+    return " and ".join(dict.fromkeys(group.device.name for group in spec.cluster.nodes))
 
 
 def describe_accuracy(spec: RunSpec, errors: ErrorRange | None) -> str:
@@ -130,6 +141,7 @@ def assumptions_as_json(spec: RunSpec, errors: ErrorRange | None) -> dict[str, A
     return {
         "assumptions": {
             "precision": _effective_precision(spec.workload_in_compute_dtype),
+            "casts_parameters": spec.casts_parameters,
             "attention": recipe.attention or None,
             "seq_len": recipe.seq_len or None,
             "image_size": recipe.model_options.get("image_size"),

@@ -26,6 +26,7 @@ from geartrain.simulator.prediction.settings import (
     DEEPSPEED,
     TRAINER_FRAMEWORKS,
     can_fuse_loss,
+    is_fine_tune,
     local_batch,
     micro_batch_size,
     trainer_framework,
@@ -34,6 +35,7 @@ from geartrain.simulator.prediction.settings import (
 )
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.zero import ZeRO1, ZeRO3
 from geartrain.strategies.options import OffloadOptions
@@ -88,6 +90,18 @@ def find_memory_remedies(spec: RunSpec) -> list[MemoryRemedy]:
             remedies.append(remedy)
             break
     return [remedy for remedy in remedies if remedy]
+
+
+def find_remedies_without_auto(spec: RunSpec) -> list[MemoryRemedy]:
+    """Return the remedies of the same job with the default strategy, since `auto` accepts no settings."""
+    strategy = DDP() if spec.ranks > 1 else Single()
+    plain = replace(spec, strategy=strategy)
+    if spec.framework is None and is_fine_tune(spec.workload):
+        plain = replace(plain, framework=trainer_framework(strategy))
+    remedies = []
+    for remedy in find_memory_remedies(plain):
+        remedies.append(replace(remedy, options={"strategies": str(strategy), **remedy.options}))
+    return remedies
 
 
 def shortest_path_to_fit(spec: RunSpec) -> MemoryRemedy | None:

@@ -19,6 +19,7 @@ from geartrain.common.terminal_text import wrap_command, wrap_text
 from geartrain.common.units import format_bandwidth, format_memory, format_size
 from geartrain.core.splits import even_split_size
 from geartrain.core.trace.run_files import pretty_json
+from geartrain.simulator.cluster.device import find_device_preset
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction import assumptions
@@ -33,7 +34,6 @@ from geartrain.simulator.prediction.error_range import (
 from geartrain.simulator.prediction.run_spec import ChosenRun, RunSpec, SearchesLayout
 from geartrain.simulator.rank_memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.strategies import parse
-from geartrain.strategies.options import OffloadOptions
 
 Estimator = Literal["analytical model", "simulated"]
 
@@ -61,7 +61,6 @@ _STEP_TIME_PARTS = ("compute", "exposed_communication", "wait", "bubble", "codec
 _TABLE_CELL_BY_VERDICT = {"fits": "yes", "tight": "tight", "does not fit": "no"}
 _HEADLINE_BY_VERDICT = {
     "fits": "Fits in",
-    "probably fits": "Probably fits in",
     "tight": "May not fit: needs",
     "does not fit": "Does not fit: needs",
 }
@@ -174,6 +173,17 @@ class Prediction(Result):
         """The bytes that the fullest device is predicted to need, and the most that it is likely to need."""
         memory = self.peak_memory
         return memory.required, max(memory.required_high, round(memory.required * (1 + _UNSEEN_MEMORY_ERROR)))
+
+    @property
+    def surely_fits(self) -> bool:
+        """Whether there is room for all of `memory_range`."""
+        limit = self.peak_memory.limit
+        return self.verdict == "fits" and (not limit or self.memory_range[1] <= limit)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the run gives the weights of `ddp`. If not, it may need more steps."""
+        return self.resolved_spec.strategy.effect == "exact"
 
     @cached_property
     def error_causes(self) -> CauseWeights | None:
@@ -320,9 +330,8 @@ def prediction_display_items(
     else:
         yield Paragraph("No run could be predicted.", "bold")
     yield from _describe_choice(predictions)
-    fields = []
+    fields = list(_describe_assumptions(predictions))
     for run in predictions:
-        fields.append(Paragraph(assumptions.describe_assumptions(run.resolved_spec), label="Assumes"))
         fields += [Paragraph(text, "yellow", label="Caveat") for text in run.caveats]
         if details:
             fields.append(Paragraph(assumptions.describe_accuracy(run.spec, run.error_range), label="Accuracy"))
@@ -339,21 +348,51 @@ def prediction_display_items(
         yield Paragraph(problem, "red", label="Failed")
 
 
+def _describe_assumptions(predictions: Sequence[Prediction]) -> Iterator[Paragraph]:
+    """Yield each distinct set of assumptions. If there are several, say which strategies each is for."""
+    names_by_text: dict[str, list[str]] = {}
+    for run in predictions:
+        spec = run.resolved_spec
+        text = assumptions.describe_assumptions(spec)
+        if find_device_preset(spec.cluster.name) is None:  # otherwise its name says it
+            text += f", on {assumptions.describe_devices(spec)}"
+        names_by_text.setdefault(text, []).append(spec.strategy.name)
+    has_several_strategies = len({run.resolved_spec.strategy.name for run in predictions}) > 1
+    for text, names in names_by_text.items():
+        if has_several_strategies and len(names_by_text) > 1:
+            text = f"{', '.join(dict.fromkeys(names))}: {text}"
+        yield Paragraph(text, label="Assumes")
+
+
+def _useful_throughput(prediction: Prediction) -> float:
+    """Return the samples per second, less the extra steps that `auto` expects its choice to need."""
+    if prediction.choice is None:
+        return prediction.throughput
+    return prediction.throughput / prediction.choice.forecast.step_factor
+
+
+def _has_inexact_choice(predictions: Sequence[Prediction]) -> bool:
+    return any(run.choice is not None and not run.is_exact for run in predictions)
+
+
 def _describe_choice(predictions: Sequence[Prediction]) -> Iterator[Paragraph]:
     """Yield what `auto` has chosen in the fastest of its runs."""
     automatic = [run for run in predictions if run.choice is not None]
-    fastest = max(automatic, key=attrgetter("throughput"), default=None)
+    fastest = max(automatic, key=_useful_throughput, default=None)
     if fastest is None or fastest.choice is None:
         return
+    lines = dict(fastest.choice.lines)
     if len(predictions) > 1:
         yield Paragraph(str(fastest.spec), label="Run")
-    for label, text in fastest.choice.lines.items():
+    if len(automatic) > 1 and _has_inexact_choice(automatic):  # the table gives the quality of each
+        lines.pop("Quality", None)
+    for label, text in lines.items():
         yield Paragraph(text, label=label)
 
 
 def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> Iterator[DisplayItem]:
     """Yield a report on several predicted runs: the fastest with its bottleneck, or else how the first would fit."""
-    fastest = max((run for run in predictions if run.fits), key=lambda run: run.throughput, default=None)
+    fastest = max((run for run in predictions if run.fits), key=_useful_throughput, default=None)
     if fastest is None:
         yield from _summarize_prediction(predictions[0], details)
         yield from (predictions_table(predictions, details), Paragraph(""))
@@ -362,7 +401,13 @@ def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> It
     yield Paragraph(f"{_describe_fastest_by_bandwidth(predictions) or headline}\n", "bold")
     yield from (predictions_table(predictions, details), Paragraph(""))
     yield from (Paragraph(text, "yellow") for text in memory_warnings(fastest))
-    if len({str(run.spec.strategy) for run in predictions}) > 1:
+    if _has_inexact_choice(predictions):
+        text = (
+            "Rows with extra steps compress or skip exchanges, and are expected to need that many more steps for the "
+            "same loss. `auto:exact=true` allows only exact training."
+        )
+        yield Paragraph(text, label="Inexact")
+    elif len({str(run.spec.strategy) for run in predictions}) > 1:
         yield from (Paragraph(text, label="Inexact") for text in convergence_warnings([fastest]))
     for run in predictions:
         if run.explanation and (details or run is fastest):
@@ -380,7 +425,7 @@ def _describe_fastest_by_bandwidth(predictions: Sequence[Prediction]) -> str | N
 
     winners = {}
     for bandwidth, runs in sorted(runs_by_bandwidth.items()):
-        winners[bandwidth] = describe_variant(max(runs, key=attrgetter("throughput")), predictions)
+        winners[bandwidth] = describe_variant(max(runs, key=_useful_throughput), predictions)
     clauses = []
     for winner, bandwidths in groupby(winners, key=winners.get):
         lowest, *higher = map(format_bandwidth, bandwidths)
@@ -413,7 +458,10 @@ def describe_fit(prediction: Prediction) -> str:
     usage = prediction.peak_memory.limiting_usage
     if usage.on_host:
         return f"Does not fit: needs {format_memory_use(prediction)} of host memory"
-    return f"{_HEADLINE_BY_VERDICT[_verdict_over_range(prediction)]} {format_likely_memory_use(prediction)}"
+    if prediction.verdict == "fits" and not prediction.surely_fits:
+        highest = format_memory(prediction.memory_range[1])
+        return f"Probably fits: needs {format_memory_use(prediction)}, but at worst {highest}"
+    return f"{_HEADLINE_BY_VERDICT[prediction.verdict]} {format_likely_memory_use(prediction)}"
 
 
 def format_likely_memory_use(prediction: Prediction) -> str:
@@ -421,14 +469,6 @@ def format_likely_memory_use(prediction: Prediction) -> str:
     capacity = format_memory(prediction.peak_memory.limiting_usage.capacity)
     needed = _format_memory_range(prediction).removesuffix(f" {capacity.split()[1]}")
     return f"{needed} of {capacity}"
-
-
-def _verdict_over_range(prediction: Prediction) -> str:
-    """Return the verdict, but "probably fits" if there is room for the margin and not for all of the range."""
-    limit = prediction.peak_memory.limit
-    if prediction.verdict == "fits" and limit and prediction.memory_range[1] > limit:
-        return "probably fits"
-    return prediction.verdict
 
 
 def _format_memory_range(prediction: Prediction) -> str:
@@ -524,8 +564,7 @@ def memory_warnings(prediction: Prediction) -> Iterator[str]:
     if prediction.verdict == "tight":
         yield f"It may need {format_memory(memory.required_high)} {memory.uncertainty.reason}."
     if on_host := sum(memory.host.values()):
-        strategy = prediction.resolved_spec.strategy
-        offloads_model = isinstance(strategy, OffloadOptions) and strategy.cpu_offload
+        offloads_model = prediction.resolved_spec.offloads_state
         user = "The state of the exchange" if prediction.choice and not offloads_model else "Offloading"
         yield f"{user} needs {format_memory(on_host)} of host memory per device."
 
@@ -547,7 +586,7 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
     specs = [run.spec for run in predictions]
     clusters = [spec.cluster.name for spec in specs]
     labels = {
-        "strategy": [_strategy_cell(run) for run in predictions],
+        "strategy": [_strategy_cell(run, predictions) for run in predictions],
         "cluster": clusters if len(set(clusters)) > 1 else [],
         "bandwidth": ["-" if spec.bandwidth is None else format_bandwidth(spec.bandwidth) for spec in specs],
         "workers": [str(spec.ranks) for spec in specs],
@@ -558,9 +597,14 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
         "batch": [str(spec.batch) for spec in specs],
         f"step\n{unit}": [format_number(run.step_time / factor) for run in predictions],
         "samples\nper s": [format_number(run.throughput) for run in predictions],
-        "memory": [format_memory(run.peak_memory.required) for run in predictions],
-        "fits": verdicts,
     }
+    has_inexact_choice = _has_inexact_choice(predictions)
+    if has_inexact_choice:
+        values["extra\nsteps"] = [_extra_steps_cell(run) for run in predictions]
+    # Inexact choices have long names, which leave no room for columns that hold no warning.
+    if details or not has_inexact_choice or not all(run.surely_fits for run in predictions):
+        values["memory"] = [format_memory(run.peak_memory.required) for run in predictions]
+        values["fits"] = verdicts
     if details:
         for name in _STEP_TIME_PARTS:
             times = [getattr(run, name) / factor for run in predictions]
@@ -571,9 +615,19 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
     return build_table(labels, values, None, [(spec.cluster.name, spec.bandwidth, spec.ranks) for spec in specs])
 
 
-def _strategy_cell(prediction: Prediction) -> str:
+def _extra_steps_cell(prediction: Prediction) -> str:
+    if prediction.is_exact:
+        return "exact"
+    if prediction.choice is None:
+        return "?"
+    return f"+{prediction.choice.forecast.step_factor - 1:.0%}"
+
+
+def _strategy_cell(prediction: Prediction, others: Sequence[Prediction]) -> str:
     if prediction.choice is None:
         return str(prediction.spec.strategy)
+    if all(other.spec.strategy == prediction.spec.strategy for other in others):
+        return str(prediction.choice.strategy)
     return f"{prediction.spec.strategy.name}: {prediction.choice.strategy}"
 
 

@@ -15,7 +15,7 @@ from geartrain.core.trace.run_files import pretty_json
 from geartrain.simulator.prediction.analytical import predict, predict_choice
 from geartrain.simulator.prediction.bottleneck import explain_bottleneck
 from geartrain.simulator.prediction.estimate import predict_one
-from geartrain.simulator.prediction.memory_remedy import find_memory_remedies
+from geartrain.simulator.prediction.memory_remedy import find_memory_remedies, find_remedies_without_auto
 from geartrain.simulator.prediction.prediction import Prediction, prediction_display_items
 from geartrain.simulator.prediction.run_spec import ChoosesRun, RunSpec
 from geartrain.simulator.progress_reporter import NullProgress, ProgressReporter
@@ -154,9 +154,8 @@ def with_explanation(prediction: Prediction, others: Sequence[Prediction] = ()) 
         if other is not prediction and _hardware(other.spec) == _hardware(spec):
             peers.append(other)
     explanation = explain_bottleneck(prediction, peers or _predict_alternative_strategies(prediction.resolved_spec))
-    if prediction.choice is not None:  # `auto` has already tried the settings that save memory
-        return replace(prediction, explanation=explanation)
-    return replace(prediction, explanation=explanation, find_remedies=partial(find_memory_remedies, spec))
+    find_remedies = find_memory_remedies if prediction.choice is None else find_remedies_without_auto
+    return replace(prediction, explanation=explanation, find_remedies=partial(find_remedies, spec))
 
 
 def _hardware(spec: RunSpec) -> tuple[str, float | None, int]:

@@ -27,7 +27,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.strategies.options import PipelineOptions, PrecisionOptions
+from geartrain.strategies.options import OffloadOptions, PipelineOptions, PrecisionOptions
 
 _placements: LRUCache[Placement] = LRUCache(8)
 """Recent placements, whose routes and collective times other predictions on the same cluster reuse."""
@@ -79,6 +79,7 @@ class RunSpec:
         bandwidth: The bytes per second between nodes, if they replace those that the cluster's name stands for.
             `cluster` already has them; this only labels the run.
         num_clients: The clients that own the data, if the task gives their number.
+        has_default_batch: Whether the user has left the batch size open.
     """
 
     workload: Workload
@@ -91,6 +92,24 @@ class RunSpec:
     steps: int | None = None
     bandwidth: float | None = None
     num_clients: int = 0
+    has_default_batch: bool = False
+
+    @property
+    def offloads_state(self) -> bool:
+        """Whether the training state is in host memory, where the optimizer steps."""
+        return isinstance(self.strategy, OffloadOptions) and self.strategy.cpu_offload
+
+    @property
+    def casts_parameters(self) -> bool:
+        """Whether the framework or the layout casts all parameters to 16 bits, where the workload uses autocast."""
+        strategy = self.strategy
+        if isinstance(strategy, ParallelPreset):
+            strategy = strategy.parallel(self.ranks)
+        is_sharded = isinstance(strategy, SearchesLayout)
+        if isinstance(strategy, Parallel):
+            is_sharded = not strategy.layout(self.ranks).is_unsharded
+        adapted = self.framework_profile.adapt_workload(self.workload, casts_parameters=is_sharded)
+        return self.workload.autocast and not adapted.autocast
 
     @property
     def samples_clients(self) -> bool:

@@ -82,7 +82,8 @@ def predict(job: PredictOptions) -> Predictions:
             parallelism or offloading; see `choice` of its prediction.
         batch_split: See `geartrain.Run`.
         batch_per_worker: Local batch size, as an alternative to `batch`. Default: `micro_batch`, 32, or about 8,192
-            tokens if a workload's sequences are longer than 1,024. For a workload, `osdp` searches its fastest.
+            tokens if a workload's sequences are longer than 1,024. For a workload, `osdp` searches its fastest, and
+            `auto` takes 16 times as many samples if it offloads, and that is clearly faster.
         measured_step_time: Your measurement of the first run, in seconds or like "850 ms". All times are scaled to
             match it. Pass a result's `spec.framework` as `framework` to reuse the scale.
         steps: The length of the run, which `auto` needs for its cost in quality.
@@ -165,6 +166,7 @@ def _expand_grid(job: PredictOptions) -> list[RunSpec]:
     has_default_batch = all(options[key] is None for key in ("task", "batch", "batch_per_worker"))
     if not has_default_batch:
         return specs
+    specs = [replace(spec, has_default_batch=True) for spec in specs]
     return _search_batch_sizes(_shrink_batch_for_long_sequences(specs))
 
 

@@ -57,7 +57,7 @@ class Run(BaseRun):
         batch: Global batch size. Default: 32 per worker.
         engine: "simulated" runs in virtual time, "real" runs local processes, and "emulated" runs local processes over
             links throttled to match the cluster.
-        compute: Compute model: "fitted", "roofline", "measured", "constant:10 us", "profile:FILE", or a
+        compute: Compute model: "fitted", "roofline", "measured", "constant:10 us", "profile:v100", or a
             `ComputeModel`. Default in simulation: "measured" for a task on the cluster "local", otherwise "fitted".
             Other engines default to real time.
         batch_split: "equal" splits each batch evenly, "speed" in proportion to device speed. Default: the cluster

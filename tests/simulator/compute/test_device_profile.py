@@ -2,10 +2,9 @@
 
 import pytest
 
-from geartrain.common.errors import ConfigurationError
 from geartrain.common.op_cost import EmbeddingLookup, OpCost
 from geartrain.simulator.cluster.device import Device
-from geartrain.simulator.compute.device_profile import DeviceProfile, HostOverheads, ProfiledCompute, load_profile
+from geartrain.simulator.compute.device_profile import DeviceProfile, HostOverheads, ProfiledCompute
 from geartrain.simulator.compute.embedding_lookup import lookup_seconds
 from geartrain.simulator.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.simulator.compute.models import KernelLaunch, Roofline, step_times
@@ -46,25 +45,9 @@ def seconds(work, **changed):
 NO_OVERHEADS = {"overheads": HostOverheads(between=0.0, before={}, after={}, inside={}, launch=0.0)}
 
 
-def test_profile_round_trips_exactly(workdir):
-    mine = profile(cache=1 << 20, cache_rate=1e11 / 3, queued=True)
-    mine.save("mine.json")
-    assert DeviceProfile.load("mine.json") == load_profile("./mine.json") == mine
-    assert str(parse_compute("profile:mine.json")) == "profile:mine.json"
-
-
-@pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": "geartrain profile 1"}'])
-def test_invalid_profile_file_raises(text, workdir):
-    (workdir / "mine.json").write_text(text)
-    with pytest.raises(ConfigurationError, match="valid device profile"):
-        parse_compute("profile:mine.json")
-
-
-def test_missing_profile_raises():
-    with pytest.raises(ConfigurationError, match="cannot read device profile"):
-        load_profile("nowhere/mine.json")
+def test_unknown_profile_raises():
     with raises_unknown_name("profile", "no-such-device"):
-        load_profile("no-such-device")
+        parse_compute("profile:no-such-device")
 
 
 def test_a_fit_or_curve_comes_before_the_roofline():

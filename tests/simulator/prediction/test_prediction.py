@@ -183,7 +183,7 @@ def test_json_merges_only_consecutive_ranks_that_are_alike():
         ),
         (
             make_memory({"parameters": 90 * GIBI}),
-            "Probably fits in 90 to 108 of 100 GiB",
+            "Probably fits: needs 90 of 100 GiB, but at worst 108 GiB",
         ),
         (TIGHT[0], "May not fit: needs 100 to 120 of 100 GiB"),
         (TOO_LARGE[0], "Does not fit: needs 150 to 180 of 100 GiB"),
