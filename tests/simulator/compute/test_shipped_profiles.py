@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks.accuracy.device_profiles import DEVICES, make
+from benchmarks.accuracy.device_profiles import DEVICES, make, to_json
 from geartrain.common.op_cost import EmbeddingLookup, OpCost
 from geartrain.simulator.compute.device_profile import ProfiledCompute, list_profiles, load_profile
 from geartrain.simulator.compute.models import step_times
@@ -22,7 +22,7 @@ def test_profile_files_match_generator():
 @pytest.mark.parametrize("name", list_profiles())
 def test_every_constant_has_an_origin(name):
     profile = load_profile(name)
-    data = json.loads(profile.to_json())
+    data = json.loads(to_json(profile))
     parts = {"device", "curves", "fits", "overheads", "cache", "cache_rate"}
     keys = [f"{part}.{key}" for part in parts if isinstance(data[part], dict) for key in data[part]]
     keys += [part for part in parts if isinstance(data[part], (int, float))]

@@ -26,7 +26,7 @@ def test_all_formats_state_assumptions_and_caveats(workers):
     workload = replace(get_workload(LLAMA), unmodeled_ops=("custom.scan",))
     result = predict(workload=workload, gpu="rtx-3090", workers=workers, framework="torchtitan")
     for text in (" ".join(result.details().split()), result.to_html()):
-        assert "torchtitan, bf16 mixed precision, fused attention, sequence length 4096, AdamW" in text
+        assert "torchtitan, bf16 mixed precision with 16-bit parameters, fused attention, sequence length 4096" in text
         assert all(part in text for part in ("times the prediction", "borrows", "not modeled: custom.scan"))
     answer = result.as_json()["predictions"][0]
     assert (answer["assumptions"]["precision"], answer["verdict"]) == ("bf16_mixed", "does not fit")
@@ -200,6 +200,7 @@ def test_json_has_each_setting_or_none():
     assert data["assumptions"].pop("lora")["quantizer"] == "nf4"
     assert data["assumptions"] == {
         "precision": "bf16",
+        "casts_parameters": False,
         "attention": "fused",
         "seq_len": 2048,
         "image_size": 64,
