@@ -66,9 +66,9 @@ def format_count(value: float) -> str:
     return format_number(value / size) + suffix
 
 
-def format_duration(seconds: float, digits: int = 2) -> str:
-    """Format a step time with three digits, or the time of a whole run with `digits`, such as "4.5 hours"."""
+def format_duration(seconds: float) -> str:
+    """Format a step time with three digits, or the time of a whole run with two, such as "4.5 hours"."""
     for shortest, size, unit in _LONG_TIME_UNITS:
         if seconds >= shortest:
-            return f"{format_number(seconds / size, digits)} {unit}"
+            return f"{format_number(seconds / size, 2)} {unit}"
     return format_time(round_to_digits(seconds))

@@ -93,7 +93,7 @@ def test_offloading_gets_a_larger_batch_unless_one_is_given():
 
 
 def test_table_and_plot_mark_inexact_choices_and_name_the_device():
-    runs = gt.predict("alexnet", workers=2, bandwidth="10Gbit/s,800Gbit/s", strategies="auto")
+    runs = gt.predict("resnet50", workers=4, bandwidth="10Gbit/s,800Gbit/s", strategies="auto")
     assert [run.is_exact for run in runs] == [False, True]
     slow, fast = predictions_table(runs, details=False).columns[-1].cells
     assert str(slow).endswith("%") and str(fast) == "exact"
