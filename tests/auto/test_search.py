@@ -129,8 +129,9 @@ def test_auto_pipelines_a_model_that_fits_on_no_node():
     assert not gt.predict(**LLAMA_8B, strategies="auto", framework="transformers")[0].bubble
 
     elastic = gpu_cluster({"rtx-3060": 3}, "1 Gbit/s", "1 ms", server="1 Gbit/s")
+    run = gt.Run(workload=auto.spec.workload, cluster=elastic, workers=3, batch=24, strategy="auto")
     with pytest.raises(InsufficientMemoryError, match="torchrun"):
-        gt.Run(**{**LLAMA_8B, "cluster": elastic}, strategy="auto").predict()
+        run.predict()
 
 
 @pytest.mark.slow
