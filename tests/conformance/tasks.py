@@ -200,3 +200,35 @@ class DigitsWithLR(Digits):
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=self.momentum)
+
+
+@dataclass(frozen=True)
+class WideTask(Task):
+    """Convolutions and pairs of linear layers, which most strategies can split. Its tensors have up to 0.5 MB."""
+
+    name = "wide"
+    source = "made for tests"
+
+    def build_model(self, seed: int) -> nn.Module:
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(seed)
+            return nn.Sequential(
+                nn.Sequential(nn.Conv2d(128, 128, 1), nn.Tanh()),
+                nn.Sequential(nn.Conv2d(128, 256, 2), nn.Flatten()),
+                nn.Sequential(nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 256)),
+                nn.Sequential(nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 256)),
+            )
+
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=0.01)
+
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        return nn.functional.mse_loss(model(batch.inputs), batch.targets)
+
+    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
+        inputs = torch.randn(256, 128, 2, 2, generator=torch.Generator().manual_seed(1))
+        data = DataSource.from_tensors(inputs, inputs.flatten(1)[:, :256])
+        return ShardedBatches(data, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+
+    def split_points(self) -> Sequence[str]:
+        return ("0", "1", "2", "3")

@@ -20,22 +20,14 @@ from torch import Tensor, nn
 
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.collectives.native import all_gather, reduce_scatter
 from geartrain.comm.collectives.p2p import as_subgroup
 from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place
-from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
 from geartrain.core.hooks import TaskLoop
 from geartrain.core.strategy_api import Context, TrainingLoop
 from geartrain.papers.dear.cost import DeARExchange
 from geartrain.papers.dear.tuner import BayesianTuner
 from geartrain.papers.shared.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
-
-
-def _native_reduce_scatter(shard: Tensor, flat: Tensor, group: dist.ProcessGroup) -> None:
-    reduce_scatter_single(shard, flat, group=group)
-
-
-def _native_all_gather(flat: Tensor, shard: Tensor, group: dist.ProcessGroup) -> None:
-    all_gather_single(flat, shard, group=group)
 
 
 def _ring_reduce_scatter(flat: Tensor, group: dist.ProcessGroup) -> None:
@@ -61,13 +53,13 @@ class _DecoupledBucket:
         if self.shard is None:
             queue.start(self.flat, function=_ring_reduce_scatter)
         else:
-            queue.start(self.shard, self.flat, function=_native_reduce_scatter)
+            queue.start(self.shard, self.flat, function=reduce_scatter)
 
     def start_all_gather(self, queue: BackgroundCollectives) -> None:
         if self.shard is None:
             queue.start(self.flat, function=_ring_all_gather)
         else:
-            queue.start(self.flat, self.shard, function=_native_all_gather)
+            queue.start(self.flat, self.shard, function=all_gather)
 
 
 class DeARReducer(DeferredUpdateReducer):

@@ -12,7 +12,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, run_backward
+from geartrain.comm.collectives.native import start_reduce_scatter
+from geartrain.common.torch_compat import all_gather_single, run_backward
 from geartrain.core.gradients.backward import weighted_backward
 from geartrain.core.layout import MeshAxes, ParallelLayout
 from geartrain.core.strategy_api import Batch, Context, Task
@@ -156,7 +157,7 @@ class ShardedHeadWorker(ParallelWorker):
         else:
             padded = torch.cat([_pad_rows(rows, max(samples)) for rows in torch.split(gradient, list(samples))])
             total = gradient.new_empty(max(samples), gradient.shape[1])
-            work = reduce_scatter_single(total, padded, group=self._exchange_group, async_op=True)
+            work = start_reduce_scatter(total, padded, self._exchange_group)
         return partial(_wait_and_concatenate, work, [total[: samples[self._ctx.rank]]])
 
     def _step_head_optimizer(self, loss_weight: float, lr_scale: float) -> None:

@@ -62,6 +62,14 @@ def test_renamed_collectives_are_imported_from_torch_compat():
     assert [path.name for path in sources if named.search(path.read_text())] == []
 
 
+def test_only_one_module_calls_the_backends_reduce_scatter():
+    """Gloo's sends twice the bytes. The simulator never runs on Gloo."""
+    call = re.compile(r"\b(reduce_scatter_single|reduce_scatter_tensor|dist\.reduce_scatter)\(")
+    sources = [path for path in (ROOT / "geartrain").rglob("*.py") if path.parent.name != "torch_compat"]
+    callers = {path.name for path in sources if call.search(path.read_text())}
+    assert callers == {"native.py", "step_graph_replay.py"}
+
+
 def test_world_table_has_the_fields_that_torch_keeps():
     ours = ProcessGroupTable()
     theirs = c10d._World()

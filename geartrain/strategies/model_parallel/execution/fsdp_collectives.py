@@ -51,8 +51,6 @@ class GradientReductionQueue:
     def submit(self, work: Any, finish: Callable[[], None], *, communicates: bool) -> None:
         """Call `finish` once `work` has completed, without stalling the backward pass.
 
-        `work` is waited for exactly once: Gloo rewrites the output of a reduce-scatter in every `wait`.
-
         Args:
             communicates: Whether `finish` runs further collectives.
         """

@@ -11,7 +11,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn import functional as F
 
-from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
+from geartrain.comm.collectives.native import start_reduce_scatter
+from geartrain.common.torch_compat import all_gather_single
 from geartrain.core.layout import CollectiveKind, MeshAxes
 from geartrain.strategies.model_parallel.execution.mesh_groups import MeshProcessGroups
 from geartrain.strategies.model_parallel.layout.two_level_collectives import two_level_chunk_sizes, two_level_phases
@@ -102,7 +103,7 @@ def _start_flat_collective(kind: CollectiveKind, output: Tensor, input: Tensor, 
         return dist.all_reduce(output, group=group, async_op=True)
     if kind == "all_gather":
         return all_gather_single(output, input, group=group, async_op=True)
-    return reduce_scatter_single(output, input, group=group, async_op=True)
+    return start_reduce_scatter(output, input, group)
 
 
 def _start_out_of_place_collective(kind: CollectiveKind, input: Tensor, group: dist.ProcessGroup) -> _PendingTensor:

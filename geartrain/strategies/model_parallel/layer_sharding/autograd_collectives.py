@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 
-from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
+from geartrain.comm.collectives.native import all_gather, reduce_scatter
 
 TensorMap = Callable[[Tensor], Tensor]
 
@@ -118,7 +118,7 @@ class MeshModelParallelGroup(ModelParallelGroup):
 
     def all_gather(self, tensor: Tensor, dim: int) -> Tensor:
         gathered = tensor.new_empty(self.size * len(tensor), *tensor.shape[1:])
-        all_gather_single(gathered, tensor.contiguous(), group=self._group)
+        all_gather(gathered, tensor.contiguous(), self._group)
         # The collective concatenates along dim 0.
         if dim % tensor.dim() == 0:
             return gathered
@@ -127,7 +127,7 @@ class MeshModelParallelGroup(ModelParallelGroup):
     def reduce_scatter(self, tensor: Tensor, dim: int) -> Tensor:
         total = tensor.new_empty(self.local_chunk(tensor, dim).shape)
         chunks = torch.cat(tensor.chunk(self.size, dim))  # the collective splits along dim 0
-        reduce_scatter_single(total, chunks.contiguous(), group=self._group)
+        reduce_scatter(total, chunks.contiguous(), self._group)
         return total
 
     def all_to_all(self, tensor: Tensor, send: list[int], receive: list[int]) -> Tensor:
