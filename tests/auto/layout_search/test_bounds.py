@@ -109,7 +109,7 @@ def check_bounds(request, layout, prediction):
 def check_search(request, ranks, batch):
     def search(prunes):
         found = MeshSearch(LayoutPredictor(replace(request, prunes=prunes)), ranks, batch).run(4)
-        return [(candidate.layout, candidate.step_time) for candidate in found]
+        return [(candidate.layout, candidate.prediction.step_time) for candidate in found]
 
     assert search(prunes=True) == search(prunes=False)
 
