@@ -237,6 +237,25 @@ def test_traffic_follows_the_submodel_and_not_the_number_of_workers(width, worke
         assert mean_bytes == 2 * (workers - 1) / workers * submodel_bytes
 
 
+def mean_bytes_per_round(width, workers):
+    """Return what a worker sends in a round of a perceptron with two hidden layers of 80, and its sub-model's size."""
+    task = image_task(lambda: nn.Sequential(nn.Flatten(), nn.Linear(48, 80), nn.Linear(80, 80), nn.Linear(80, 4)))
+    strategy = gt.MSFusion(width=width, period=1, overlap_rounds=0, contrastive_weight=0.0)
+    sent = sent_per_step(run(SIMULATED, StepRunner(strategy, task, 2, workers), workers), 2)
+    units = round(80 * width)
+    return sum(traffic.nbytes for traffic in sent) / workers, 4 * (49 * units + (units + 1) * units + 4 * units + 4)
+
+
+@pytest.mark.extended
+def test_traffic_is_bounded_at_a_fixed_width_and_falls_if_more_workers_train_less():
+    """The numbers of the paper's page."""
+    fixed = [mean_bytes_per_round(0.25, workers) for workers in (4, 10, 16)]
+    narrowing = [mean_bytes_per_round(1 / workers, workers)[0] for workers in (4, 10, 16)]
+    assert all(sent < 2 * submodel for sent, submodel in fixed)
+    assert [sent for sent, _ in fixed] == pytest.approx([930, 6600, 8400], rel=0.01)
+    assert narrowing == pytest.approx([930, 870, 770], rel=0.01)
+
+
 @pytest.mark.parametrize("workers", [4, 10])
 def test_traffic_is_the_least_that_an_exact_average_needs(workers):
     """Summing k copies takes k - 1 transfers, and every later trainer that does not hold the sum needs one more."""
