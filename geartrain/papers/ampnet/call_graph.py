@@ -22,10 +22,12 @@ from geartrain.core.strategy_api import Batch, StrategyError, Task
 from geartrain.core.task.loss_group import call_in_loss_group
 from geartrain.core.task.rng import fork_rng
 
+UNSUITABLE_MODEL = "ampnet cannot train this model: "
+
 
 def unsuitable_model_error(reason: str, advice: str = "move that code into a submodule") -> StrategyError:
     """Return the error for a model that cannot be trained by passing messages between its submodules."""
-    return StrategyError(f"ampnet cannot train this model: {reason}.\n  {advice}, or use ddp")
+    return StrategyError(f"{UNSUITABLE_MODEL}{reason}.\n  {advice}, or use ddp")
 
 
 @dataclass(frozen=True)
@@ -121,7 +123,7 @@ class _SubmoduleCallTracer(GraphAppendingTracer):
 
     def create_arg(self, a: Any) -> Any:
         if isinstance(a, Tensor) and a.requires_grad:
-            raise unsuitable_model_error("it uses a parameter outside the forward of a top-level submodule")
+            raise unsuitable_model_error("it uses a parameter outside the forward of a submodule")
         if isinstance(a, fx.Proxy | tuple | list | dict | slice):
             return super().create_arg(a)
         return a  # data and other objects stay in the graph as constants
@@ -159,7 +161,7 @@ def trace_submodule_calls(
         loss = output
         num_items = batch.num_samples
     if not isinstance(loss, fx.Proxy):
-        raise unsuitable_model_error("its loss does not come from the forward of a top-level submodule")
+        raise unsuitable_model_error("its loss does not come from the forward of a submodule")
     if isinstance(num_items, fx.Proxy):
         raise StrategyError("ampnet needs the loss's item count before forward; compute it from the labels")
     loss_call = loss.node  # an attribute, like `output.loss`, joins the graph only now

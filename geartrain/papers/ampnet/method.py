@@ -23,7 +23,7 @@ from geartrain.core.task.rng import seed_rng
 from geartrain.papers.ampnet.call_graph import SubmoduleCallGraph, trace_submodule_calls
 from geartrain.papers.ampnet.executor import DataflowExecutor, MicrobatchLoss
 from geartrain.papers.ampnet.messages import MessageKind, MessageTransport
-from geartrain.papers.ampnet.model_check import verify_gradients_match_autograd
+from geartrain.papers.ampnet.model_check import choose_submodules, verify_gradients_match_autograd
 from geartrain.papers.ampnet.placement import SubmodulePlacement, UpdateUnit
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
@@ -32,13 +32,16 @@ from geartrain.strategies.model_parallel.execution.pipeline_stages import draw_s
 
 @dataclass(frozen=True, kw_only=True)
 class AMPNet(Strategy):
-    """Pins each top-level submodule to a worker, and streams micro-batches through them as asynchronous messages.
+    """Pins each of a model's layers to a worker, and streams micro-batches through them as asynchronous messages.
 
         start      a micro-batch whenever fewer than `max_in_flight` are unfinished
         worker     run a call whose messages have all arrived, backward before forward; send its results
         submodule  after `grads_per_update` gradients: step its optimizer, without waiting for the others
         step end   when the next batch's first micro-batch may start; average the replicas
         drain      for a checkpoint and at the end: finish all micro-batches, apply the remaining gradients
+
+    The submodules are the task's `split_points`, or else the model's blocks, such as the layers inside a Transformer's
+    encoder. If the code around those cannot be traced, they are the model's children, and the result says so.
 
     The model's `forward` may loop and recurse over the sample, but must not branch on activations. Each gradient is
     weighted by its micro-batch's share of the batch, and `max_grad_norm` clips each update of a submodule separately.
@@ -107,7 +110,8 @@ class AMPNet(Strategy):
             raise StrategyError("ampnet cannot skip a step that overflows in float16; use bfloat16")
         super().check_task(task, num_workers)
         task.example_batch(2).split(min(2, self.num_microbatches))  # raises if the task needs `split_batch`
-        verify_gradients_match_autograd(task, num_workers, self.replicas)
+        submodules = choose_submodules(task, task.build_model(0), num_workers, self.replicas)
+        verify_gradients_match_autograd(task, submodules.names, num_workers, self.replicas)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return AMPNetWorker(ctx, task, self)
@@ -133,7 +137,8 @@ class AMPNetWorker(Worker):
         self._task = task
         self._strategy = strategy
         self.model = task.build_model(ctx.seed).to(ctx.device)
-        self._placement = SubmodulePlacement(task, self.model)
+        submodules = choose_submodules(task, self.model, ctx.num_workers, strategy.replicas)
+        self._placement = SubmodulePlacement(task, self.model, submodules.names)
         self._placement.assign_to_ranks(ctx.num_workers, strategy.replicas, ctx.device)
         self._replica_groups = {}
         for unit in self._placement.units:
@@ -154,7 +159,7 @@ class AMPNetWorker(Worker):
         self._num_finished = 0
         self._unreported_losses: list[MicrobatchLoss] = []
         self._is_drained = True
-        self.notes = (self._placement.describe(ctx.num_workers),)
+        self.notes = (self._placement.describe(ctx.num_workers), *submodules.notes)
 
     @property
     def nonfinite_flag_param(self) -> torch.Tensor:

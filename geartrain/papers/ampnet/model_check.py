@@ -1,14 +1,21 @@
-"""Checks that AMPNet's messages give a model the gradients of autograd."""
+"""Chooses the submodules that AMPNet places, and checks that their messages give the gradients of autograd."""
 
 from __future__ import annotations
 
-import torch
+from collections.abc import Sequence
+from dataclasses import dataclass
 
+import torch
+from torch import nn
+
+from geartrain.core.model.analysis.model_blocks import block_names
 from geartrain.core.model.side_effects import preserved_buffers
-from geartrain.core.strategy_api import Task
+from geartrain.core.strategy_api import StrategyError, Task
 from geartrain.core.task.rng import fork_rng
 from geartrain.papers.ampnet.call_graph import (
+    UNSUITABLE_MODEL,
     SubmoduleCallGraph,
+    top_level_modules,
     trace_submodule_calls,
     unsuitable_model_error,
 )
@@ -19,10 +26,38 @@ from geartrain.papers.ampnet.placement import NUM_EXAMPLE_SAMPLES, SubmodulePlac
 _CPU = torch.device("cpu")
 
 
-def verify_gradients_match_autograd(task: Task, num_workers: int, replicas: int) -> None:
-    """Raise `StrategyError` unless splitting the submodules over `num_workers` ranks preserves the gradients."""
+@dataclass(frozen=True)
+class SubmoduleChoice:
+    """The names of the submodules to place, and notes that tell the user why they are not smaller."""
+
+    names: Sequence[str]
+    notes: tuple[str, ...] = ()
+
+
+def choose_submodules(task: Task, model: nn.Module, num_workers: int, replicas: int) -> SubmoduleChoice:
+    """Return the task's `split_points`, or else the model's blocks, such as the layers of a nested encoder.
+
+    If the code around those blocks cannot be traced, the model's children stay whole. `model` is not run.
+    """
+    declared = task.split_points()
+    if declared:
+        return SubmoduleChoice(declared)
+    children = tuple(top_level_modules(model))
+    blocks = block_names(model)
+    if blocks == children:
+        return SubmoduleChoice(children)
+    try:
+        verify_gradients_match_autograd(task, blocks, num_workers, replicas)
+    except (StrategyError, RuntimeError, TypeError, AttributeError) as error:  # the model's own code may raise
+        reason = str(error).splitlines()[0].removeprefix(UNSUITABLE_MODEL)
+        return SubmoduleChoice(children, (f"nested layers are not placed separately, because {reason}",))
+    return SubmoduleChoice(blocks)
+
+
+def verify_gradients_match_autograd(task: Task, module_names: Sequence[str], num_workers: int, replicas: int) -> None:
+    """Raise `StrategyError` unless splitting these submodules over `num_workers` ranks preserves the gradients."""
     model = task.build_model(0)
-    placement = SubmodulePlacement(task, model)
+    placement = SubmodulePlacement(task, model, module_names)
     batch = task.example_batch(NUM_EXAMPLE_SAMPLES)
     with fork_rng(0), preserved_buffers(model):
         trace_submodule_calls(task, model, placement.module_names, batch.map(torch.clone))  # also check training mode

@@ -14,13 +14,9 @@ from torch import Tensor, fx, nn
 from geartrain.core.model.side_effects import preserved_buffers
 from geartrain.core.strategy_api import Task
 from geartrain.core.task.rng import fork_rng
-from geartrain.papers.ampnet.call_graph import (
-    SubmoduleCallGraph,
-    run_fx_node,
-    top_level_modules,
-    trace_submodule_calls,
-)
+from geartrain.papers.ampnet.call_graph import SubmoduleCallGraph, run_fx_node, trace_submodule_calls
 from geartrain.simulator.capture.op_cost import record_op_costs
+from geartrain.strategies.model_parallel.layout.stage_balance import balance_chunks
 
 NUM_EXAMPLE_SAMPLES = 4
 _FLOP_PER_BYTE = 10  # weighs memory traffic against arithmetic, roughly as on a GPU in float32
@@ -55,10 +51,10 @@ class SubmodulePlacement:
         units: Those that have parameters or buffers, with tied ones merged.
     """
 
-    def __init__(self, task: Task, model: nn.Module) -> None:
+    def __init__(self, task: Task, model: nn.Module, module_names: Sequence[str]) -> None:
         self.task = task
         self.model = model
-        self.module_names = list(task.split_points() or top_level_modules(model))
+        self.module_names = list(module_names)
         self.units = _group_tied_modules(model, self.module_names)
         self._unit_by_module: dict[str, UpdateUnit] = {}
         for unit in self.units:
@@ -77,20 +73,14 @@ class SubmodulePlacement:
         costliest = max(self.units, key=lambda unit: costs[unit])
         costs[costliest] /= replicas
 
-        # Merge the cheapest two neighbors until there is a rank for each stage and each extra replica.
         extra_replicas = replicas - 1
-        stages = [[unit] for unit in self.units]
-        while len(stages) > num_workers - extra_replicas:
-            merged_costs = []
-            for index in range(len(stages) - 1):
-                merged_costs.append(sum(costs[unit] for unit in stages[index] + stages[index + 1]))
-            cheapest = merged_costs.index(min(merged_costs))
-            stages[cheapest].extend(stages.pop(cheapest + 1))
-
-        for rank, stage in enumerate(stages):
-            for unit in stage:
+        num_stages = min(len(self.units), num_workers - extra_replicas)
+        first = 0
+        for rank, length in enumerate(balance_chunks([costs[unit] for unit in self.units], num_stages)):
+            for unit in self.units[first : first + length]:
                 unit.ranks = [rank]
-        costliest.ranks.extend(range(len(stages), len(stages) + extra_replicas))
+            first += length
+        costliest.ranks.extend(range(num_stages, num_stages + extra_replicas))
 
     def _estimate_compute_costs(self, device: torch.device) -> dict[UpdateUnit | None, float]:
         costs: dict[UpdateUnit | None, float] = defaultdict(float)

@@ -16,6 +16,7 @@ from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.papers.ampnet.call_graph import trace_submodule_calls
 from geartrain.papers.ampnet.executor import DataflowExecutor
 from geartrain.papers.ampnet.messages import MessageKind
+from geartrain.papers.ampnet.model_check import choose_submodules
 from geartrain.papers.ampnet.placement import SubmodulePlacement
 from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -135,7 +136,7 @@ def test_any_interleaving_gives_autograd_gradients_and_answers_every_message(mak
     batch = task.example_batch(12)
     if make_task is sequences:
         assert any(len(digits) == 0 for digits, _ in batch.data)
-    placement = SubmodulePlacement(task, model)
+    placement = SubmodulePlacement(task, model, choose_submodules(task, model, 3, 1).names)
     placement.assign_to_ranks(3, 1, CPU)
     in_transit = []
     delivered = []
@@ -214,6 +215,71 @@ def test_backward_first_lowers_staleness_and_saved_activations():
     fifo = step_statistics("max_in_flight=8,backward_first=false")
     assert default["staleness"] < fifo["staleness"]
     assert default["peak_saved_calls"] < fifo["peak_saved_calls"]
+
+
+def bert():
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2, "num_hidden_layers": 4}
+    config = transformers.BertConfig(vocab_size=50, hidden_dropout_prob=0, attention_probs_dropout_prob=0, **sizes)
+    return transformers.BertForSequenceClassification(config)
+
+
+def bert_loss(model, ids):
+    return model(input_ids=ids, attention_mask=(ids > 5).long(), labels=ids[:, 0] % 2).loss
+
+
+def gpt2():
+    transformers = pytest.importorskip("transformers")
+    dropout = {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}
+    config = transformers.GPT2Config(vocab_size=50, n_embd=16, n_layer=4, n_head=2, **dropout)
+    return transformers.GPT2LMHeadModel(config)
+
+
+def gpt2_loss(model, ids):
+    return model(input_ids=ids, labels=ids).loss
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("build", "loss", "stack"), [(bert, bert_loss, "bert.encoder.layer"), (gpt2, gpt2_loss, "transformer.h")]
+)
+def test_layers_of_a_transformer_are_spread_over_the_workers(build, loss, stack):
+    tokens = list(torch.randint(50, (16, 6), generator=torch.Generator().manual_seed(0)))
+    task = gt.Task(model=build, train_data=tokens, loss=loss, optimizer=sgd(0.1))
+    model = task.build_model(0)
+    placement = SubmodulePlacement(task, model, choose_submodules(task, model, 2, 1).names)
+    placement.assign_to_ranks(2, 1, CPU)
+    ranks = [unit.ranks for unit in placement.units if unit.module_names[0].startswith(stack)]
+    assert ranks == [[0], [0], [1], [1]]
+
+    main = StepRunner(parse("ampnet:grads_per_update=999,num_microbatches=2"), task, 1, 4)
+    weights = SIMULATED.run(main, CLUSTER, workers=2).results[0]["weights"]
+    torch.testing.assert_close(weights, plain_loop(task, steps=1, batch=4))
+
+
+class ScaledStack(nn.Module):
+    """Uses a parameter of its own between its layers."""
+
+    def __init__(self):
+        super().__init__()
+        self.scale = nn.Parameter(torch.ones(8))
+        self.layers = nn.ModuleList([nn.Linear(8, 8), nn.Linear(8, 8)])
+
+    def forward(self, x):
+        return self.layers[1](self.scale * self.layers[0](x))
+
+
+def test_a_child_whose_code_cannot_be_traced_stays_whole():
+    def build():
+        model = CustomForward(multiply_two_towers)
+        model.first = ScaledStack()
+        return model
+
+    task = vectors(build)
+    choice = choose_submodules(task, task.build_model(0), 3, 1)
+    assert choice.names == ("first", "cell", "last") and len(choice.notes) == 1
+    weights = trained_weights("ampnet:grads_per_update=999", task, steps=1)
+    torch.testing.assert_close(weights, plain_loop(task, steps=1, batch=4))
 
 
 def double_in_place(model, x, select=lambda hidden: hidden):
