@@ -11,15 +11,39 @@ from geartrain.papers.shared.leaderboard.speedups import cell_text, format_speed
 from geartrain.papers.standings import recorded_leaderboard
 from geartrain.strategies import parse
 from tests.docs.markdown import generated_block, markdown_table
+from tests.strategy_docs import url_of
 
-INTRODUCTION = f"""\
+GUIDE = {
+    "auto": "you are unsure. It measures your machines and chooses.",
+    "ddp": "the model fits on each device, and the links are fast. If speeds differ, add `--batch-split speed`.",
+    "single": "the links are very slow. Check it first, because one worker often beats exact training on several.",
+    "fsdp": "the training state does not fit on one device, and the links are fast.",
+    "pipeline": "a large transformer has to cross slower links, or does not fit.",
+    "spp": "gradients are large and activations small. It plans a pipeline for your model and links.",
+    "stanza": "a CNN has most of its weights in dense layers, like VGG, and the links are slow.",
+    "table_wise": "the model consists mostly of embedding tables.",
+    "local_sgd": "the links are too slow for any exact method. Add a codec and a delay, and check the quality.",
+    "cached_gear": "an item encoder takes most of a recommender's step. It costs quality; try a frozen encoder first.",
+}
+
+INTRODUCTION = """\
 # Leaderboard
+
+## Which strategy to use
+
+These ten cover most jobs. The last two change what is learned, and [`auto`](../train/auto.md) may on slow links.
+The others give the same weights as one process."""
+
+LEGEND = f"""\
+To check a choice on your own job, [compare the candidates](../research/compare.md).
+
+## Reading the tables
 
 Each cell is a method's speedup over the baseline in the first row. Trained jobs also show the 95 % confidence interval
 over {len(SEEDS)} seeds. **Bold** marks a gain of at least 5 % whose interval excludes 1, unless one worker is faster
 still. A dash means that the method cannot run the job, and "+2 servers" that it needs two parameter servers besides the
 workers. A cell whose tuning did not fit our compute budget is marked "not run". All times are simulated or predicted;
-nothing ran on a GPU."""
+nothing ran on a GPU. A table leaves out the methods that are meant for other kinds of model."""
 
 METHOD = """\
 ## How we rank
@@ -45,7 +69,20 @@ no interval at the baseline's batch size and learning rate.
 half speed. All methods use the backend's collective algorithms, so none gets a hierarchical all-reduce.
 Parameter servers may use additional nodes, and `switchml` assumes a switch that can sum.
 
-[The papers' pages](papers.md) test the other methods in their own settings, such as PBox with its ten network cards."""
+[The papers' pages](papers.md) test the other methods in their own settings, such as PBox with its ten network cards.
+
+## Repeat or add a cell
+
+In a checkout of the repository, this command measures one cell again, prints its speedup, and updates this page:
+
+```bash
+python -m tests.leaderboard_records stanza --jobs VGG-16 \\
+    --networks "10 Gbit/s" --repeat
+```
+
+Without `--repeat`, it measures only cells that are missing or out of date. A predicted cell takes seconds, and a
+trained one up to a quarter of a CPU hour. Exact methods reuse the recorded steps to the target. `CONTRIBUTING.md` says how
+to enter another method."""
 
 
 def generate_page() -> str:
@@ -53,7 +90,9 @@ def generate_page() -> str:
     parts = []
     for job in JOBS:
         parts += job_section(board, job)
-    return "\n\n".join([INTRODUCTION, generated_block("\n\n".join(parts)), METHOD])
+    rows = [[f"[`{name}`]({url_of(name, 'reference')})", text] for name, text in GUIDE.items()]
+    guide = markdown_table(["use", "when"], rows)
+    return "\n\n".join([INTRODUCTION, guide, LEGEND, generated_block("\n\n".join(parts)), METHOD])
 
 
 def job_section(board: Leaderboard, job: Job) -> list[str]:
@@ -139,7 +178,7 @@ def settings_table(board: Leaderboard, job: Job, methods: list[RankedMethod]) ->
 
 
 def link(method: RankedMethod) -> str:
-    return f"[{breakable(method.name)}](strategies/{method.strategy_name}.md)"
+    return f"[{breakable(method.name)}]({url_of(method.strategy_name, 'reference')})"
 
 
 def breakable(name: str) -> str:

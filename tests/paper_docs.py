@@ -9,7 +9,7 @@ from geartrain.papers.result import Reproduction
 from geartrain.papers.shared.estimates import PaperEstimate
 from geartrain.papers.shared.findings import ResultTable, Topic
 from geartrain.papers.shared.intervals import CONFIDENCE
-from tests import leaderboard_docs
+from tests import leaderboard_docs, strategy_docs
 from tests.docs.markdown import generated_block, markdown_table
 
 TITLE_PAPERS = {
@@ -148,24 +148,11 @@ def evidence_section(result: Reproduction) -> list[str]:
     return [*parts, figure, markdown_table(["other results", *ROW_HEADERS[:2]], rows)]
 
 
-def comparison_section(result: Reproduction) -> list[str]:
-    """Return the measurements against common practice, or nothing if there are none."""
-    parts = []
-    if result.findings.today is not None:
-        table = result.findings.today.as_table()
-        parts.append(markdown_table(table.headers, table.rows))
-    if result.gain_plot() is not None:
-        parts.append(f"<!-- gain: {result.name} -->")  # drawn by docs/paper_figures.py
-    if not parts:
-        return []
-    return ["### Compared with common practice", "These times are simulated or predicted.", *parts]
-
-
 def paper_page(result: Reproduction) -> str:
     paper = result.paper
     readme = read_readme(result.name)
+    links = [f"[`{name}`]({strategy_docs.url_of(name, 'reference/papers')})" for name in paper.strategies]
     setting = {
-        "Strategies": ", ".join(f"[`{name}`](../strategies/{name}.md)" for name in paper.strategies),
         "Setting": f"{paper.setting}.",
         "Trained": paper.trained,
         "Simulated": paper.simulated,
@@ -177,25 +164,27 @@ def paper_page(result: Reproduction) -> str:
     parts = [
         paper.citation,
         sources(result),
+        f"*Strategies:* {', '.join(links)}." if links else "",
         "## The idea",
         readme.idea,
         "## Try it",
         readme.example,
         "## When to use it",
         readme.when_to_use,
-        "## The evidence",
-        *evidence_section(result),
     ]
+    if readme.practice:
+        parts += ["## In practice", readme.practice.replace("](../../../docs/", "](../../")]
+    parts += ["## The evidence", *evidence_section(result)]
     if paper.real_speed:
         parts += ["### On real processes", paper.real_speed]
     parts += [
-        *comparison_section(result),
         "### The experiment",
         f"`geartrain reproduce {result.name}` runs it. See [how we test a paper](../papers.md#how-we-test-a-paper).",
         "\n".join(f"- **{label}:** {text}" for label, text in setting.items() if text),
         *dict.fromkeys(map(result_table, result.findings.tables)),  # Two recipes may have the same sources.
+        *strategy_docs.included_strategies(f"reference/papers/{result.name}.md"),
     ]
-    return f"# {page_title(result)}\n\n" + generated_block("\n\n".join(parts))
+    return f"# {page_title(result)}\n\n" + generated_block("\n\n".join(filter(None, parts)))
 
 
 def result_table(table: ResultTable) -> str:

@@ -35,7 +35,6 @@ EXAMPLES = sorted((ROOT / "examples" / "clusters").glob("*.toml"))
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 REPOSITORY_PATH = re.compile(r"`(?:python )?((?:geartrain|tests|benchmarks|examples)/[\w/-]+(?:\.py|\.toml|/))[` ]")
-STRATEGY_PAGES = {name: f"{strategy_docs.FOLDER}/{name}.md" for name in STRATEGY_REGISTRY}
 
 
 def prose(text):
@@ -123,10 +122,14 @@ def test_generated_strategy_docs_of_the_command_line_are_up_to_date():
 
 
 def test_every_strategy_and_option_is_documented():
-    assert {path.stem for path in (DOCS / strategy_docs.FOLDER).glob("*.md")} == {"index", *STRATEGY_REGISTRY}
+    own_pages = set(filter(strategy_docs.has_own_page, STRATEGY_REGISTRY))
+    assert {path.stem for path in (DOCS / strategy_docs.FOLDER).glob("*.md")} == {"index", *own_pages}
     for name, entry in STRATEGY_REGISTRY.items():
+        definition = f"`gt.{entry.kind.__name__}` is defined in"
+        (page,) = (page for page, text in PAGES.items() if definition in text)
+        assert page == strategy_docs.page_of(name)
         for option in dataclasses.fields(entry.kind):
-            assert f"- **`{option.name}`**" in PAGES[STRATEGY_PAGES[name]], (name, option.name)
+            assert f"- **`{option.name}`**" in PAGES[page], (name, option.name)
 
 
 def test_generated_pages_of_papers_are_up_to_date():
@@ -140,6 +143,7 @@ def test_generated_picture_of_the_packages_follows_the_import_contract():
 
 def test_the_docs_stay_short():
     counts = word_count.words_by_page()
+    assert len(counts) <= 120
     assert sum(counts.values()) <= 40_000
     assert counts["explanation/architecture.md"] <= 1_500  # ten minutes of reading
 

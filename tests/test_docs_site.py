@@ -19,13 +19,13 @@ pytestmark = [
 
 SAMPLE_PAGES = (
     "index",
-    "start/plan",
+    "job/predict",
     "train/own-loop",
     "explanation/architecture",
     "reference/api",
     "reference/leaderboard",
     "reference/papers",
-    "reference/strategies/gear",
+    "reference/papers/gear-training",
 )
 # Frames set the width, because a browser window cannot be as narrow as a phone.
 OVERFLOW_PROBE = """<script>

@@ -9,6 +9,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from geartrain.papers.shared.findings import PaperSetting
+from geartrain.papers.shared.leaderboard.jobs import DENSE_FAMILIES, ModelFamily
 
 PAPERS_FOLDER = Path(__file__).parent
 
@@ -22,17 +23,21 @@ class Readme:
         idea: A paragraph that explains the method.
         example: Markdown with the commands that train with the method, or that apply a study's idea.
         when_to_use: A paragraph on the jobs that the method suits, and its limits.
+        practice: Markdown with hints on using the method. Its links are relative to the README.
         baselines: The other papers whose strategies this one is compared with. It may use no others.
         trained_methods, predicted_methods: Its own strategies on the leaderboard, each as a `RankedMethod.space`.
+        model_families: The kinds of model on the leaderboard that they are meant for.
     """
 
     paper: PaperSetting
     idea: str
     example: str
     when_to_use: str
+    practice: str | None
     baselines: tuple[str, ...]
     trained_methods: tuple[str, ...]
     predicted_methods: tuple[str, ...]
+    model_families: tuple[ModelFamily, ...]
 
 
 def paper_names() -> list[str]:
@@ -65,7 +70,7 @@ def _parse(text: str) -> Readme:
     sections = {}
     for body in bodies:
         heading, _, paragraph = body.partition("\n")
-        if heading == "Try it":  # Its code block needs its line breaks.
+        if heading in ("Try it", "In practice"):  # Code blocks, lists and tables need their line breaks.
             sections[heading] = paragraph.strip()
         else:
             sections[heading] = _unwrap(paragraph)
@@ -92,9 +97,11 @@ def _parse(text: str) -> Readme:
         "idea": sections["The idea"],
         "example": sections["Try it"],
         "when_to_use": sections["When to use it"],
+        "practice": sections.get("In practice"),
         "baselines": _quoted_names(facts.get("Baselines from other papers", "")),
         "trained_methods": _quoted_names(facts.get("Trained on the leaderboard", "")),
         "predicted_methods": _quoted_names(facts.get("On the leaderboard", "")),
+        "model_families": _quoted_names(facts.get("Leaderboard models", "")) or DENSE_FAMILIES,
     }
     return _README_ADAPTER.validate_python(readme)
 

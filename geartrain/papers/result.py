@@ -104,9 +104,6 @@ class Reproduction(Result):
         for table in findings.tables:
             yield Paragraph("")
             yield _display_table(table)
-        if findings.today is not None:
-            yield Paragraph("")
-            yield _display_table(findings.today.as_table())
         yield Paragraph("")
         texts = {
             "Use": self.when_to_use,
@@ -137,18 +134,6 @@ class Reproduction(Result):
         if self.findings.headline:
             subtitle += textwrap.wrap(_describe(self.findings.headline), _SUBTITLE_COLUMNS)
         chart["title"] = {"text": self.paper.short_title, "subtitle": subtitle, "offset": 12}
-        chart["padding"] = _PADDING
-        return Figure(chart)
-
-    def gain_plot(self) -> Figure | None:
-        """Return the figure of the speedups over common practice, or None if the experiment varied no cluster."""
-        today = self.findings.today
-        if today is None or today.payoff is None:
-            return None
-        plot = today.payoff.plot
-        level = [(today.payoff.baselines[0][0], 1.0), (today.payoff.baselines[-1][0], 1.0)]
-        baseline = LineSeries(name="baseline", points=level, color=GRAY_PALETTE_INDEX, dash=1, markers=False)
-        chart = stack_charts({plot.title: line_chart([*_line_series(plot, {}), baseline], plot.x, plot.y)})
         chart["padding"] = _PADDING
         return Figure(chart)
 

@@ -16,6 +16,6 @@ def recorded_leaderboard() -> Leaderboard:
     predicted = list(PREDICTED_METHODS)
     for name in paper_names():
         readme = read_readme(name)
-        trained += map(RankedMethod.of, readme.trained_methods)
-        predicted += map(RankedMethod.of, readme.predicted_methods)
+        trained += [RankedMethod.of(space, readme.model_families) for space in readme.trained_methods]
+        predicted += [RankedMethod.of(space, readme.model_families) for space in readme.predicted_methods]
     return Leaderboard(trained, predicted)

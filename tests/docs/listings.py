@@ -11,6 +11,7 @@ from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.tasks.registry import TASKS
 from tests.docs.markdown import docstring_to_markdown, markdown_table, replace_block
 from tests.docs.pages import ROOT
+from tests.strategy_docs import url_of
 
 CLUSTER_TABLES = {
     "Top level": spec.Cluster,
@@ -96,5 +97,5 @@ def list_attachable_strategies() -> str:
     links = []
     for name, entry in sorted(STRATEGY_REGISTRY.items()):
         if entry.kind().requirements.attachable:
-            links.append(f"[`gt.{entry.kind.__name__}`](../reference/strategies/{name}.md)")
+            links.append(f"[`gt.{entry.kind.__name__}`]({url_of(name, 'train')})")
     return ",\n".join(links) + "."

@@ -139,7 +139,8 @@ def run(lab: Lab) -> Findings:
     today = find_payoff(
         lab,
         job,
-        {f"DistGNN with {fastest}": timed[fastest]},
+        f"DistGNN with {fastest}",
+        timed[fastest],
         "bandwidth",
         measure=outcome.measure,
         sample_ratios=outcome.sample_ratios(fastest),
@@ -152,7 +153,6 @@ def run(lab: Lab) -> Findings:
         headline=ratio(headline, one_socket / all_sockets, 97, "we do not model DGL"),
         baseline=ratio("one socket", 1.0),
         others=others,
-        today=today,
-        tables=outcome.tables(),
-        plots=[outcome.plot()],
+        tables=[*outcome.tables(), today.table],
+        plots=[outcome.plot(), today.plot],
     )

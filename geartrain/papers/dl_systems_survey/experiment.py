@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from geartrain.core.task.definition import Task
 from geartrain.papers.dl_systems_survey.train_many import train_many
 from geartrain.papers.shared.estimates import amount, ratio
-from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, TodayComparison
+from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.papers.shared.payoff import find_payoff
+from geartrain.papers.shared.payoff import Payoff, find_payoff
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.papers.shared.tuning import Timed, step_time
 from geartrain.reports.charts import ChartAxis
@@ -112,7 +112,7 @@ def _seconds_to_train_all(lab: Lab, gpus: int, cluster: Cluster, strategy: str |
     return result.total_time
 
 
-def _compare_with_usual_ways(lab: Lab, gpus: int, sharp_seconds: float, queue_seconds: float) -> TodayComparison:
+def _compare_with_usual_ways(lab: Lab, gpus: int, sharp_seconds: float, queue_seconds: float) -> Payoff:
     """Compare SHARP with a job queue and with FSDP. Only FSDP uses the links between GPUs."""
     stand_in = task_workload(_stand_in_task())
 
@@ -129,7 +129,7 @@ def _compare_with_usual_ways(lab: Lab, gpus: int, sharp_seconds: float, queue_se
     # The sweep reports the bandwidth of the real machine.
     cluster = changed_cluster("ts4", topology={"intra_node": {"bandwidth": f"{PCIE_BANDWIDTH:.0f} B/s"}})
     job = FullSizeJob(workload=stand_in, cluster=cluster, workers=gpus, batch=BATCH)
-    return find_payoff(lab, job, {"SHARP": sharp}, "bandwidth", measure="time to train all models", baselines=baselines)
+    return find_payoff(lab, job, "SHARP", sharp, "bandwidth", measure="time to train all models", baselines=baselines)
 
 
 def _memory_shares(lab: Lab) -> dict[str, float]:
@@ -154,13 +154,13 @@ def run(lab: Lab) -> Findings:
     queue_seconds = _seconds_to_train_all(lab, most, _slowed_machine(), offloaded)
     time_rows = [["SHARP", "1.00"], ["a job queue with offloading", f"{queue_seconds / seconds[most]:.2f}"]]
     _, *shares_with_technique = shares.values()
+    today = _compare_with_usual_ways(lab, most, seconds[most], queue_seconds)
     return Findings(
         basis="predicted",
         others=[
             ratio(f"SHARP's speedup on {most} GPUs over one", speedups[most], "almost linear, as recalled"),
             amount("memory of GPT-2 XL with each technique", 100 * max(shares_with_technique), "% of a GPU at most"),
         ],
-        today=_compare_with_usual_ways(lab, most, seconds[most], queue_seconds),
         tables=[
             ResultTable(f"Time on {most} GPUs", ["schedule", "relative to SHARP"], time_rows),
             ResultTable(
@@ -168,6 +168,7 @@ def run(lab: Lab) -> Findings:
                 ["technique", "share of one GPU [%]"],
                 [[name, f"{100 * share:.0f}"] for name, share in shares.items()],
             ),
+            today.table,
         ],
         plots=[
             LinePlot(
@@ -178,6 +179,7 @@ def run(lab: Lab) -> Findings:
                     "SHARP": list(speedups.items()),
                     "linear": [(gpus, gpus) for gpus in gpu_counts],
                 },
-            )
+            ),
+            today.plot,
         ],
     )

@@ -143,6 +143,17 @@ def run(lab: Lab) -> Findings:
     most = replica_counts[-1]
     over_fedavg = speedups(fedavg[best_fedavg], hybrid[best])
     fewer_epochs = speedups(epochs[most], epochs[several[0]])  # 4 x 8 is the best grid of 32 workers in figure 9.
+    today = find_payoff(
+        lab,
+        job,
+        "HybridSGD",
+        Timed("hybridsgd", partial(step_time, best)),
+        "latency",
+        measure=outcome.measure,
+        sample_ratios=speedups(epochs[1], epochs[best]),
+        # With one replica, any number of workers gives the iterates of exact SGD.
+        baselines=[Timed("s-step SGD", partial(step_time, 1))],
+    )
     return Findings(
         basis="predicted",
         headline=ratio("speedup over s-step SGD in predicted time to the loss", speedups(hybrid[1], hybrid[best]), 5.3),
@@ -151,16 +162,6 @@ def run(lab: Lab) -> Findings:
             ratio("speedup over FedAvg in predicted time to the loss", over_fedavg, 121),
             ratio(f"epochs of FedAvg over those of 4 replicas, on {most} workers", fewer_epochs),
         ],
-        today=find_payoff(
-            lab,
-            job,
-            {"HybridSGD": Timed("hybridsgd", partial(step_time, best))},
-            "latency",
-            measure=outcome.measure,
-            sample_ratios=speedups(epochs[1], epochs[best]),
-            # With one replica, any number of workers gives the iterates of exact SGD.
-            baselines=[Timed("s-step SGD", partial(step_time, 1))],
-        ),
-        tables=[*outcome.tables(), _test_prediction(lab, url, (1, best), in_node)],
-        plots=[BarPlot("Time to the target loss", ChartAxis(title="time", quantity="time"), bars)],
+        tables=[*outcome.tables(), _test_prediction(lab, url, (1, best), in_node), today.table],
+        plots=[BarPlot("Time to the target loss", ChartAxis(title="time", quantity="time"), bars), today.plot],
     )

@@ -9,8 +9,9 @@ from torch.utils.data import TensorDataset
 from geartrain.core.task.definition import Task
 from geartrain.papers.interop_conv.operator_analysis import analyze_operators
 from geartrain.papers.shared.estimates import ratio, unmeasured
-from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable, against_today
+from geartrain.papers.shared.findings import Findings, LinePlot, ResultTable
 from geartrain.papers.shared.lab import Lab, TrainingJob
+from geartrain.papers.shared.payoff import against_today
 from geartrain.papers.shared.setups import changed_cluster
 from geartrain.reports.charts import ChartAxis
 from geartrain.tasks.models.alexnet import alexnet
@@ -87,13 +88,13 @@ def run(lab: Lab) -> Findings:
             ratio(f"estimated speedup from streams, batch {TRAINING_BATCH}", estimate),
             ratio("estimated speedup with algorithms chosen together", joint[TRAINING_BATCH], note=note),
         ],
-        today=against_today("single", f"block 3a's step time with a batch of {TRAINING_BATCH}", simulated),
         tables=[
             ResultTable(
                 "Estimated speedup over one stream",
                 ["batch", "limit of the graph", "four streams", "block 3a, joint algorithms"],
                 rows,
-            )
+            ),
+            against_today("single", f"block 3a's step time with a batch of {TRAINING_BATCH}", simulated),
         ],
         plots=[
             LinePlot(

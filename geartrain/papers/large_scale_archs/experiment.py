@@ -49,8 +49,8 @@ def run(lab: Lab) -> Findings:
         estimates.append(amount(f"efficiency with the formula's number of servers, {model}", efficiency[needed], "%"))
         rows.append([model, str(needed), *(f"{efficiency[n]:.0f}" for n in (max(1, needed // 2), needed, 2 * needed))])
         lines[model] = list(efficiency.items())
-    sized = {f"training with {needed} servers": f"parameter_server:servers={needed},placement=dedicated"}
-    today = find_payoff(lab, job, sized, "bandwidth", measure=f"{model}'s step time")
+    sized = f"parameter_server:servers={needed},placement=dedicated"
+    today = find_payoff(lab, job, f"{needed} servers", sized, "bandwidth", measure=f"{model}'s step time")
 
     # One machine divides a fixed batch. The formula's serial share comes from the first of its runs.
     machine = changed_cluster("ts4")
@@ -77,8 +77,7 @@ def run(lab: Lab) -> Findings:
     return Findings(
         basis="predicted",
         others=estimates,
-        today=today,
-        tables=[ResultTable("Efficiency [%] by the number of servers", headers, rows)],
+        tables=[ResultTable("Efficiency [%] by the number of servers", headers, rows), today.table],
         plots=[
             LinePlot("Parameter servers", ChartAxis(title="servers"), ChartAxis(title="efficiency (%)"), lines),
             LinePlot(
@@ -87,6 +86,7 @@ def run(lab: Lab) -> Findings:
                 ChartAxis(title="samples per second"),
                 {"VGG-16": list(throughputs.items())},
             ),
+            today.plot,
         ],
     )
 

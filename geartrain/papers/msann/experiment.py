@@ -19,8 +19,9 @@ from geartrain.papers.shared.estimates import (
     ratio,
     speedups,
 )
-from geartrain.papers.shared.findings import Findings, LinePlot, against_today
+from geartrain.papers.shared.findings import Findings, LinePlot
 from geartrain.papers.shared.lab import Lab
+from geartrain.papers.shared.payoff import against_today
 from geartrain.papers.shared.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.reports.charts import ChartAxis
 
@@ -154,7 +155,6 @@ def run(lab: Lab) -> Findings:
         headline=replace(saved["untuned"], note="in time, it is slower than ordinary training"),
         baseline=ratio("ordinary training with a tuned learning rate", by_tuning),
         others=[saved["tuned"]],
-        today=against_today("single", "time to the same error, both tuned", ratios),
-        tables=outcome.tables(),
+        tables=[*outcome.tables(), against_today("single", "time to the same error, both tuned", ratios)],
         plots=[LinePlot(recipe.title, *axes, lines, outcome.target)],
     )

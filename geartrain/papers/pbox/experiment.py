@@ -49,7 +49,7 @@ def run(lab: Lab) -> Findings:
 
     # The leaderboard's clusters have no machine with ten links.
     one_machine = f"{ten_links},racks=1,placement=dedicated"
-    today = find_payoff(lab, jobs[best], {"PBox": one_machine}, "bandwidth", measure=f"{best}'s step time")
+    today = find_payoff(lab, jobs[best], "PBox", one_machine, "bandwidth", measure=f"{best}'s step time")
 
     rows = []
     for model, speedup in speedups.items():
@@ -58,9 +58,8 @@ def run(lab: Lab) -> Findings:
     return Findings(
         basis="predicted",
         headline=ratio("largest speedup over colocated servers", speedups[best], PUBLISHED_GAIN, note),
-        baseline=today.baseline_ratio(speedups[best]),
+        baseline=ratio(today.baseline, speedups[best] / today.speedup),
         others=[ratio(f"speedup of ten server links over one, {best}", one_link / pbox[best])],
-        today=today,
-        tables=[ResultTable("Step time", ["model", "colocated [ms]", "PBox [ms]", "speedup"], rows)],
-        plots=[BarPlot("PBox against colocated servers", ChartAxis(title="speedup"), speedups)],
+        tables=[ResultTable("Step time", ["model", "colocated [ms]", "PBox [ms]", "speedup"], rows), today.table],
+        plots=[BarPlot("PBox against colocated servers", ChartAxis(title="speedup"), speedups), today.plot],
     )

@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from statistics import fmean
 from typing import Literal
 
-from geartrain.papers.shared.estimates import PaperEstimate, Values, format_ratios, ratio
-from geartrain.reports.charts import ChartAxis, display_unit
+from geartrain.papers.shared.estimates import PaperEstimate
+from geartrain.reports.charts import ChartAxis
 
 Topic = Literal[
     "data parallelism",
@@ -67,88 +66,6 @@ class PaperSetting:
     outside_code: str | None
 
 
-@dataclass(frozen=True, kw_only=True)
-class Payoff:
-    """Where a method is faster, along the quantity on the x axis of `plot`. Its values are in SI units.
-
-    Attributes:
-        setting: The value in the experiment's own setting.
-        baselines: The fastest baseline at each tried value, in rising order.
-        faster: The ranges in which the method is faster. They end at break-even points, or with the sweep.
-    """
-
-    method: str
-    setting: float
-    baselines: Sequence[tuple[float, str]]
-    faster: Sequence[tuple[float, float]]
-    plot: LinePlot
-
-    def format_value(self, value: float) -> str:
-        """Return a value of the quantity with two digits and its unit."""
-        size, unit = display_unit(self.plot.x.quantity, value)
-        digits = float(f"{value / size:.2g}")
-        return f"{digits:g} {unit}" if unit else f"{digits:g}x"
-
-    @property
-    def ranges_text(self) -> str:
-        """Where the method is faster, like "below 3.1 Gbit/s", "throughout" or "nowhere"."""
-        parts = []
-        for low, high in self.faster:
-            limits = []
-            if low > self.baselines[0][0]:
-                limits.append(f"above {self.format_value(low)}")
-            if high < self.baselines[-1][0]:
-                limits.append(f"below {self.format_value(high)}")
-            parts.append(" and ".join(limits) or "throughout")
-        return ", and ".join(parts) or "nowhere"
-
-
-@dataclass(frozen=True, kw_only=True)
-class TodayComparison:
-    """A method that cannot run the leaderboard's jobs, against what people run today on a job of its own.
-
-    Create it with `find_payoff` or `against_today`.
-
-    Attributes:
-        baseline: What people run, with its options.
-        measure: What is compared, such as "time to 87 % accuracy".
-        speedup: The mean over the seeds; below 1 if the baseline is faster. None if one of them missed the target.
-        text: The speedup with its range, as text.
-        payoff: The comparison on other clusters. None if the method does not depend on one.
-    """
-
-    baseline: str
-    measure: str
-    speedup: float | None
-    text: str
-    payoff: Payoff | None = None
-
-    def baseline_ratio(self, method_speedup: float) -> PaperEstimate:
-        """Return the baseline's speedup over a third method, given that of the paper's method."""
-        return ratio(self.baseline, method_speedup / (self.speedup or math.nan))
-
-    def as_table(self) -> ResultTable:
-        """Return the speedup and, if the cluster was varied, the range in which the method is faster."""
-        rows = [["baseline", self.baseline], [f"speedup in {self.measure}", self.text]]
-        payoff = self.payoff
-        if payoff is not None:
-            quantity = payoff.plot.x.title
-            lowest = payoff.format_value(payoff.baselines[0][0])
-            highest = payoff.format_value(payoff.baselines[-1][0])
-            rows.insert(0, ["method", payoff.method])
-            rows.append([quantity, payoff.format_value(payoff.setting)])
-            rows.append(["range tested", f"{lowest} to {highest}"])
-            rows.append(["faster than the baseline", payoff.ranges_text])
-        return ResultTable("Comparison with common practice", ["quantity", "value"], rows)
-
-
-def against_today(baseline: str, measure: str, ratios: Values) -> TodayComparison:
-    """Describe the speedups of the paper's method over `baseline`."""
-    values = list(ratios) if isinstance(ratios, Sequence) else [ratios]
-    speedup = fmean(values) if all(0 < value < math.inf for value in values) else None
-    return TodayComparison(baseline=baseline, measure=measure, speedup=speedup, text=format_ratios(ratios))
-
-
 @dataclass(frozen=True)
 class ResultTable:
     """Measurements as text. The first column names the rows, and the headers give the units."""
@@ -202,7 +119,6 @@ class Findings:
         headline: The main result, against the paper's own baseline. None for a survey or a study, which has its figure.
         baseline: The same quantity for the nearest simple method, after which it is named.
         others: The paper's other results, such as the quality that it promises.
-        today: For a method that is not on the leaderboard, the comparison with what people run today.
         tables: The values behind the estimates.
         plots: The panels of the figure, from top to bottom.
     """
@@ -211,7 +127,6 @@ class Findings:
     headline: PaperEstimate | None = None
     baseline: PaperEstimate | None = None
     others: Sequence[PaperEstimate]
-    today: TodayComparison | None = None
     tables: Sequence[ResultTable]
     plots: Sequence[LinePlot | BarPlot]
 

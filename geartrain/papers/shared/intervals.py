@@ -10,7 +10,7 @@ from statistics import fmean, variance
 CONFIDENCE = 0.95
 
 MIN_GAIN = 1.05
-"""In tuning and in sweeps, a smaller speedup counts as a tie."""
+"""On the leaderboard, a smaller speedup counts as a tie."""
 
 
 @dataclass(frozen=True)
@@ -33,12 +33,6 @@ def mean_interval(values: Sequence[float]) -> Interval:
     quantile = float(stdtrit(len(values) - 1, (1 + CONFIDENCE) / 2))
     half_width = quantile * math.sqrt(variance(values) / len(values))
     return Interval(mean, mean - half_width, mean + half_width)
-
-
-def is_gain(ratios: Sequence[float]) -> bool:
-    """Return whether the mean ratio is at least `MIN_GAIN` and its interval excludes 1. A single one has no noise."""
-    interval = ratio_interval(ratios)
-    return interval.estimate >= MIN_GAIN and (len(ratios) == 1 or interval.low > 1)
 
 
 def ratio_interval(ratios: Sequence[float]) -> Interval:

@@ -96,14 +96,14 @@ def run(lab: Lab) -> Findings:
     )
     # Both are exact, so the faster step keeps up with a faster stream.
     job = _full_size(workers, LARGE_ENOUGH_BATCH)
+    today = find_payoff(lab, job, "streams", "streams", "latency", measure="step time with a batch of 256")
     return Findings(
         basis="simulated",
         headline=headline,
         baseline=ratio(f"a batch of {batches[0]}, which drops samples", fmean(errors[batches[0]]) / fmean(unlimited)),
         others=others,
-        today=find_payoff(lab, job, {"streams": "streams"}, "latency", measure="step time with a batch of 256"),
-        tables=[ResultTable("The stream", ["batch", "dropped [%]"], rows), *outcome.tables(), pca_table],
-        plots=[plot],
+        tables=[ResultTable("The stream", ["batch", "dropped [%]"], rows), *outcome.tables(), pca_table, today.table],
+        plots=[plot, today.plot],
     )
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
 from geartrain.papers.shared.estimates import ratio, unmeasured
-from geartrain.papers.shared.findings import Findings, TodayComparison
+from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.papers.shared.payoff import find_payoff
+from geartrain.papers.shared.payoff import Payoff, find_payoff
 from geartrain.papers.shared.recipe import Method, Outcome, PaperRecipe, Sources, is_as_accurate, run_recipe
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
 from geartrain.papers.shared.sparse_linear.task import SparseLinearTask
@@ -92,20 +92,19 @@ def run(lab: Lab) -> Findings:
     return Findings(
         basis="simulated",
         headline=ratio("best speedup of an epoch, at the final accuracy of sequential SGD", max(speedups.values()), 11),
-        baseline=today.baseline_ratio(max(speedups.values())),
+        baseline=ratio(today.baseline, max(speedups.values()) / today.speedup),
         others=[
             outcomes[best_task].quality(best_period, "sequential"),
             ratio("best speedup of the asynchronous algorithm, at that accuracy", best_asynchronous, 11),
             *accuracies,
             unmeasured("speedup over HOGWILD!", "2.2x", "16 real cores"),
         ],
-        today=today,
-        tables=tables,
-        plots=plots,
+        tables=[*tables, today.table],
+        plots=[*plots, today.plot],
     )
 
 
-def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> TodayComparison:
+def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> Payoff:
     """Compare the method `name` with s-step SGD, which has the iterates of sequential SGD, and with that itself."""
     recipe = outcome.recipe
     task = recipe.task.with_lr_scale(outcome.runs[name].lr_scale)  # the default period depends on the learning rate
@@ -117,4 +116,4 @@ def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> TodayComparison:
         Timed("s-step SGD", lambda job: s_step.step_time(replace(job, batch=few)) * job.batch / few),
         Timed("sequential SGD on one of them", lambda job: outcome.step_times["sequential"]),
     ]
-    return find_payoff(lab, job, {"SymSGD": ours}, "bandwidth", measure=f"time for {recipe.title}", baselines=baselines)
+    return find_payoff(lab, job, "SymSGD", ours, "bandwidth", measure=f"time for {recipe.title}", baselines=baselines)

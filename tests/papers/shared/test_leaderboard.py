@@ -1,7 +1,10 @@
 """The leaderboard's times equal those of `compare` and `predict`, its rules hold, and its records are current."""
 
+import json
 import math
+import sys
 from dataclasses import astuple, replace
+from functools import cache
 
 import numpy as np
 import pytest
@@ -29,6 +32,8 @@ from geartrain.papers.shared.leaderboard.training import CellTrainer
 from geartrain.papers.shared.leaderboard.update import update_cell, what_changed
 from geartrain.papers.standings import recorded_leaderboard
 from geartrain.strategies import parse
+from tests import leaderboard_docs, leaderboard_records
+from tests.docs.pages import find_examples
 from tests.run_results import make_result
 
 BOARD = recorded_leaderboard()
@@ -36,7 +41,9 @@ CNN = TRAINED_JOBS[0]
 VGG = PREDICTED_JOBS[1]
 DLRM = PREDICTED_JOBS[4]
 SLOW, FAST, STRAGGLER = CPU_NETWORKS
-DIGITS = TrainedJob(name="digits", task="digits", target=0.6, metric="accuracy", batch=64, max_steps=60, workers=2)
+DIGITS = TrainedJob(
+    name="digits", family="CNN", task="digits", target=0.6, metric="accuracy", batch=64, max_steps=60, workers=2
+)
 LOCAL_SGD = RankedMethod.of("local_sgd:period=4")
 STANZA = RankedMethod.of("stanza")
 
@@ -103,6 +110,28 @@ def test_a_changed_job_or_prediction_makes_a_cell_stale(empty_records):
     cell = row.cells[network.name]
     save_row(STANZA, job, replace(row, cells={network.name: replace(cell, seconds=[1.01 * cell.mean])}))
     assert what_changed(STANZA, job, network)
+
+
+def test_the_command_on_the_page_repeats_one_cell(empty_records, tmp_path, monkeypatch):
+    (example,) = find_examples(leaderboard_docs.METHOD)
+    monkeypatch.setattr(sys, "argv", example.words[2:])
+    monkeypatch.setattr(leaderboard_records, "LOCKS", tmp_path)
+    monkeypatch.setattr(leaderboard_records, "write_pages", lambda: None)
+    monkeypatch.setattr(leaderboard_records, "recorded_leaderboard", cache(lambda: BOARD))
+    monkeypatch.setattr(update, "what_changed", lambda method, job, network: [])
+    leaderboard_records.main()
+    network = VGG.networks[1]
+    cells = load_row(STANZA, VGG).cells
+    assert list(cells) == [network.name]
+    assert cells[network.name].mean == pytest.approx(BOARD.measurement(STANZA, VGG, network).mean, rel=1e-4)
+
+
+def test_every_recorded_row_is_shown_and_suits_its_model():
+    shown = {record.record_location(method, job) for job in JOBS for method in BOARD.methods(job)}
+    recorded = {(path, key) for path in record.RECORDS_FOLDER.glob("*.json") for key in json.loads(path.read_bytes())}
+    assert recorded <= shown
+    assert [job.name for job in JOBS if TABLE_WISE in BOARD.methods(job)] == ["DLRM"]
+    assert [job.name for job in JOBS if STANZA in BOARD.methods(job)] == ["ResNet-50", "VGG-16"]
 
 
 @pytest.mark.parametrize(("loss", "expected"), [(1, [[9], [9]]), (2, [[5], []])])

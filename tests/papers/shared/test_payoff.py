@@ -1,17 +1,11 @@
-"""Break-even points agree with a closed form and with simulation, and both sides get the same workers and tuning."""
-
-import math
-from dataclasses import replace
+"""The plotted speedups agree with closed forms, and both sides get the same workers and tuning."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from geartrain.papers.shared.findings import against_today
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.papers.shared.payoff import find_payoff, winning_ranges
+from geartrain.papers.shared.payoff import find_payoff
 from geartrain.papers.shared.quantities import QUANTITIES
-from geartrain.papers.shared.setups import changed_cluster, uniform_workload
+from geartrain.papers.shared.setups import uniform_workload
 from geartrain.papers.shared.tuning import Timed, step_time, tune
 from geartrain.simulator.cluster import Placement, load_cluster
 
@@ -24,40 +18,26 @@ JOB = FullSizeJob(
     batch=64,
 )
 LINK = load_cluster("ethernet-1g").topology.link
-LOCAL = {"local": "local_sgd:period=4"}
-
-
-@given(st.floats(2, 500))
-def test_break_even_of_a_power_law(point):
-    grid = (1, 10, 100, 1000)
-    assert winning_ranges(lambda x: [point / x], grid) == [(1, pytest.approx(point, rel=0.02))]
-    assert winning_ranges(lambda x: [x / point], grid) == [(pytest.approx(point, rel=0.02), 1000)]
-
-
-@pytest.mark.parametrize("ratios", [[1.02], [0.9, 1.5, 1.6], [math.nan], [0.0]])
-def test_ties_and_lucky_seeds_never_pay(ratios):
-    assert winning_ranges(lambda x: ratios if x == 10 else [0.5], (1, 10, 100)) == []
 
 
 @pytest.mark.extended
-def test_break_even_bandwidth_agrees_with_the_closed_form_and_with_simulation():
-    today = find_payoff(LAB, JOB, LOCAL, "bandwidth", sample_ratios=[0.5])
-    ((lowest, point),) = today.payoff.faster
-    assert lowest == LINK.bandwidth / 100
-    # With twice the steps and a quarter of the exchanges, 2 (C + M / 4B) = C + M / B at B = M / 2C.
+def test_speedups_over_bandwidth_agree_with_the_closed_form():
+    payoff = find_payoff(LAB, JOB, "local", "local_sgd:period=4", "bandwidth", sample_ratios=[0.5], factors=(0.01,))
+    points = payoff.plot.lines["local"]
+    assert [bandwidth for bandwidth, _ in points] == pytest.approx([LINK.bandwidth / n for n in (100, 10, 1)])
+    assert payoff.speedup == points[-1][1]
     compute = step_time(JOB.alone(), "single")
-    assert point * LINK.efficiency == pytest.approx(NBYTES / (2 * compute), rel=0.03)
-
-    job = replace(JOB, cluster=changed_cluster("ethernet-1g", topology={"link": {"bandwidth": f"{point:.0f} B/s"}}))
-    local_time = LAB.simulate(job, LOCAL["local"]).step_time
-    assert 2 * local_time == pytest.approx(LAB.simulate(job, today.baseline).step_time, rel=0.02)
+    for bandwidth, speedup in points:  # It takes twice the steps, with a quarter of the exchanges.
+        exchange = NBYTES / (bandwidth * LINK.efficiency)
+        assert speedup == pytest.approx((compute + exchange) / (2 * (compute + exchange / 4)), rel=0.03)
 
 
-def test_break_even_latency_of_a_ring():
+def test_speedups_over_latency_agree_with_the_hops_of_a_ring():
     ring = "ddp:exchange=ring"
-    slower = Timed("20 ms slower", lambda job: step_time(JOB, ring) + 0.02)
-    ((point, _),) = find_payoff(LAB, JOB, {"fixed": slower}, "latency", baselines=[ring]).payoff.faster
-    assert point == pytest.approx(LINK.latency + 0.02 / 2, rel=0.02)  # two hops
+    seconds = step_time(JOB, ring)
+    payoff = find_payoff(LAB, JOB, "fixed", Timed("fixed", lambda job: seconds), "latency", baselines=[ring])
+    for latency, speedup in payoff.plot.lines["fixed"]:
+        assert speedup == pytest.approx(1 + 2 * (latency - LINK.latency) / seconds, rel=0.01)  # two hops
 
 
 @pytest.mark.parametrize(("cluster", "workers"), [("ethernet-1g", 2), ("ts4", 4), ("p3", 16)])
@@ -76,10 +56,3 @@ def test_tuning_keeps_named_options():
     method = "parameter_server:servers=1,placement=dedicated"
     tuned = tune(job, method)
     assert (tuned.servers, tuned.placement) == (1, "dedicated") and step_time(job, tuned) < step_time(job, method)
-
-
-@pytest.mark.parametrize(("speedups", "mean"), [([1.0, 1.5], 1.25), (0.96, 0.96), ([2.0, 0.0], None)])
-def test_the_speedup_is_the_mean_unless_a_seed_missed_the_target(speedups, mean):
-    comparison = against_today("ddp", "step time", speedups)
-    assert comparison.speedup == mean
-    assert [value for _, value in comparison.as_table().rows] == ["ddp", comparison.text]

@@ -45,7 +45,8 @@ class Leaderboard:
 
     def methods(self, job: Job) -> Sequence[RankedMethod]:
         """Return the rows of a job's table."""
-        return self.trained if isinstance(job, TrainedJob) else self.predicted
+        methods = self.trained if isinstance(job, TrainedJob) else self.predicted
+        return [method for method in methods if job.family in method.families]
 
     def measurement(self, method: RankedMethod, job: Job, network: NamedNetwork) -> Measurement:
         """Return a measurement, which is empty if the method has not run this job on this network."""

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Literal
 
 CLUSTERS_FOLDER = Path(__file__).parent / "clusters"
 
 TUNING_SEED = 0
 SEEDS = (1, 2, 3)
+
+ModelFamily = Literal["CNN", "transformer", "item encoder", "embedding tables"]
+"""It decides which rows a job's table has. That changes no cell, so it is not in the `repr` that fingerprints use."""
+
+DENSE_FAMILIES: tuple[ModelFamily, ...] = ("CNN", "transformer", "item encoder")
 
 
 @dataclass(frozen=True)
@@ -62,6 +68,7 @@ class TrainedJob:
     """
 
     name: str
+    family: ModelFamily = field(repr=False)
     task: str
     target: float
     metric: str
@@ -80,6 +87,7 @@ class PredictedJob:
     """
 
     name: str
+    family: ModelFamily = field(repr=False)
     workload: str
     batch: int
     has_tables: bool = False
@@ -92,6 +100,7 @@ Job = TrainedJob | PredictedJob
 TRAINED_JOBS = (
     TrainedJob(
         name="CNN",
+        family="CNN",
         task="fashion-mnist:decay_steps=1000",
         target=0.85,
         metric="accuracy",
@@ -100,6 +109,7 @@ TRAINED_JOBS = (
     ),
     TrainedJob(
         name="transformer",
+        family="transformer",
         task="text:decay_steps=1000",
         target=3.5,
         metric="bits per byte",
@@ -108,6 +118,7 @@ TRAINED_JOBS = (
     ),
     TrainedJob(
         name="recommender",
+        family="item encoder",
         task="packages-recommend",
         target=0.46,
         metric="recall at 10",
@@ -116,10 +127,10 @@ TRAINED_JOBS = (
     ),
 )
 PREDICTED_JOBS = (
-    PredictedJob(name="ResNet-50", workload="resnet50", batch=16 * 32),
-    PredictedJob(name="VGG-16", workload="vgg16", batch=16 * 32),
-    PredictedJob(name="BERT-large", workload="bert-large", batch=16 * 16),
-    PredictedJob(name="GPT-2 XL", workload="gpt2-xl", batch=16 * 4),
-    PredictedJob(name="DLRM", workload="dlrm", batch=16 * 512, has_tables=True),
+    PredictedJob(name="ResNet-50", family="CNN", workload="resnet50", batch=16 * 32),
+    PredictedJob(name="VGG-16", family="CNN", workload="vgg16", batch=16 * 32),
+    PredictedJob(name="BERT-large", family="transformer", workload="bert-large", batch=16 * 16),
+    PredictedJob(name="GPT-2 XL", family="transformer", workload="gpt2-xl", batch=16 * 4),
+    PredictedJob(name="DLRM", family="embedding tables", workload="dlrm", batch=16 * 512, has_tables=True),
 )
 JOBS: tuple[Job, ...] = (*TRAINED_JOBS, *PREDICTED_JOBS)

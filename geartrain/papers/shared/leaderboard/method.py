@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import get_args
 
 from geartrain.core.strategy_parser import split_name_and_options
+from geartrain.papers.shared.leaderboard.jobs import DENSE_FAMILIES, ModelFamily
 
 
 @dataclass(frozen=True)
@@ -19,17 +21,19 @@ class RankedMethod:
             any other, tuning starts from the first values, and also doubles and halves the integers.
         batch_split: See `geartrain.Run`. None leaves it to the strategy.
         is_tuned: If False, it trains as written, with the task's own batch size and learning rate.
+        families: The kinds of model for which it has a row.
     """
 
     name: str
     space: str
     batch_split: str | None = "equal"
     is_tuned: bool = True
+    families: tuple[ModelFamily, ...] = field(default=DENSE_FAMILIES, repr=False, compare=False)
 
     @staticmethod
-    def of(space: str) -> RankedMethod:
+    def of(space: str, families: tuple[ModelFamily, ...] = DENSE_FAMILIES) -> RankedMethod:
         """Return the method that is named after its strategy."""
-        return RankedMethod(space.partition(":")[0], space)
+        return RankedMethod(space.partition(":")[0], space, families=families)
 
     @property
     def strategy_name(self) -> str:
@@ -70,7 +74,7 @@ class RankedMethod:
 TUNED_DDP = RankedMethod("ddp tuned", "ddp")
 DEFAULT_DDP = RankedMethod("ddp default", "ddp", is_tuned=False)
 AUTO = RankedMethod("auto", "auto", batch_split=None, is_tuned=False)
-ONE_WORKER = RankedMethod.of("single:num_microbatches=1|16")
+ONE_WORKER = RankedMethod.of("single:num_microbatches=1|16", get_args(ModelFamily))
 
 TRAINED_METHODS = (
     ONE_WORKER,
@@ -87,7 +91,7 @@ TRAINED_METHODS = (
 """The baselines, and one method of each family. Papers add theirs in their READMEs."""
 
 # Most strategies can use only the backend's collectives. A better algorithm for DDP alone would hide their gains.
-DDP = RankedMethod.of("ddp:exchange=native")
+DDP = RankedMethod.of("ddp:exchange=native", get_args(ModelFamily))
 FSDP = RankedMethod.of("fsdp:activation_checkpoint=none|full,num_microbatches=1|4")
 PIPELINE = RankedMethod.of("pipeline:pp=2|4|8|16,num_microbatches=4|16|64,activation_checkpoint=none|full")
 TABLE_WISE = RankedMethod.of("table_wise")

@@ -49,9 +49,9 @@ def what_changed(method: RankedMethod, job: Job, network: NamedNetwork) -> list[
     return changed_values({"predicted seconds": recorded.mean}, {"predicted seconds": prediction.step_time})
 
 
-def update_cell(method: RankedMethod, job: Job, network: NamedNetwork, folder: Path) -> None:
-    """Measure and save a cell, unless it is current. `folder` keeps finished trainings."""
-    if not what_changed(method, job, network):
+def update_cell(method: RankedMethod, job: Job, network: NamedNetwork, folder: Path, *, repeat: bool = False) -> None:
+    """Measure and save a cell, unless it is current and `repeat` is False. `folder` keeps finished trainings."""
+    if not repeat and not what_changed(method, job, network):
         return
     row = load_row(method, job)
     cells = dict(row.cells)
