@@ -81,8 +81,8 @@ python -m tests.leaderboard_records stanza --jobs VGG-16 \\
 ```
 
 Without `--repeat`, it measures only cells that are missing or out of date. A predicted cell takes seconds, and a
-trained one up to a quarter of a CPU hour. Exact methods reuse the recorded steps to the target. `CONTRIBUTING.md` says how
-to enter another method."""
+trained one up to a quarter of a CPU hour. Exact methods reuse the recorded steps to the target.
+`CONTRIBUTING.md` says how to enter another method."""
 
 
 def generate_page() -> str:
