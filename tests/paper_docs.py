@@ -21,9 +21,10 @@ TITLE_PAPERS = {
 INTRODUCTION = """\
 # The 42 papers
 
-The tables put our number beside the paper's, and beside that of the nearest simple method in the same experiment. Each
-paper's page explains its idea, gives a command to try, and has the other results. To choose a method for your own job,
-start with the [leaderboard](leaderboard.md).
+The tables put our number beside the paper's, if we could read one. The last column gives the same quantity for the
+nearest simple method in our experiment. Higher is better unless a row says otherwise. Each paper's page explains its
+idea, gives a command to try, and has the other results. To choose a method for your own job, start with the
+[leaderboard](leaderboard.md).
 
 Nothing ran on a GPU, and our tasks are small, so a difference does not refute a paper. Our numbers are of three kinds:
 
@@ -79,10 +80,11 @@ def overview_page() -> str:
         if group:
             rows = [index_row(result) for result in group]
             parts += [f"## {heading}", results_table(["paper and quantity", *ROW_HEADERS], rows)]
-    parts += ["## Surveys and studies", "These make no single claim of a gain, so we show our figure for each."]
+    parts += ["## Surveys and studies", "These report trends, so we show a figure instead of one number."]
     for result in results:
         if result not in methods:
-            parts += [f"### {page_link(result)}", f"{sources(result)} Our figure is {result.findings.basis}."]
+            claim = f"**Claim:** {result.paper.claim} Our figure is {result.findings.basis}."
+            parts += [f"### {page_link(result)}", with_small_print(claim, sources(result))]
             parts.append(f"<!-- figure: {result.name} -->")
     return "\n\n".join([INTRODUCTION, generated_block("\n\n".join(parts)), METHOD])
 
@@ -145,7 +147,8 @@ def evidence_section(result: Reproduction) -> list[str]:
         ours = with_small_print(estimate.value_text, estimate.interval_text)
         rows.append([quantity(estimate), ours, estimate.published_text])
     figure = f"<!-- figure: {result.name} -->"  # drawn by docs/paper_figures.py
-    return [*parts, figure, markdown_table(["other results", *ROW_HEADERS[:2]], rows)]
+    title = "other results" if findings.headline else "results"
+    return [*parts, figure, markdown_table([title, *ROW_HEADERS[:2]], rows)]
 
 
 def paper_page(result: Reproduction) -> str:
@@ -155,7 +158,7 @@ def paper_page(result: Reproduction) -> str:
     setting = {
         "Setting": f"{paper.setting}.",
         "Trained": paper.trained,
-        "Simulated": paper.simulated,
+        "Modeled": paper.simulated,
         "Assumed": paper.assumed,
         "Differences from the paper": paper.differences,
         "Checked against outside code": paper.outside_code,

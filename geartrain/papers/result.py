@@ -109,7 +109,7 @@ class Reproduction(Result):
             "Use": self.when_to_use,
             "Measured": paper.real_speed,
             "Trained": paper.trained,
-            "Simulated": paper.simulated,
+            "Modeled": paper.simulated,
             "Assumed": f"{paper.assumed} No time was measured on a GPU.",
             "Differs": paper.differences,
             "Checked": paper.outside_code,
@@ -131,8 +131,12 @@ class Reproduction(Result):
         chart = stack_charts(charts)
         # A figure is shared without its text, and must not pass for the paper's own or for a measurement on GPUs.
         subtitle = [f"geartrain's experiment, {self.findings.basis}; nothing ran on a GPU"]
-        if self.findings.headline:
-            subtitle += textwrap.wrap(_describe(self.findings.headline), _SUBTITLE_COLUMNS)
+        headline = self.findings.headline
+        baseline = self.findings.baseline
+        if headline and baseline:
+            subtitle += textwrap.wrap(
+                f"{_describe(headline)}; {baseline.name}: {baseline.value_text}", _SUBTITLE_COLUMNS
+            )
         chart["title"] = {"text": self.paper.short_title, "subtitle": subtitle, "offset": 12}
         chart["padding"] = _PADDING
         return Figure(chart)

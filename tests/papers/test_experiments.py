@@ -83,7 +83,10 @@ def test_row_has_the_expected_values(name):
     row = RECORDED[name].row()
     *values, basis = ROWS.get(name, (None, None, "predicted"))  # The others are studies.
     assert row["basis"] == basis
-    assert (row["value"], row["baseline_value"]) == (pytest.approx(values, rel=0.005) if name in ROWS else (None, None))
+    if name in ROWS:
+        assert [row["value"], row["baseline_value"]] == pytest.approx(values, rel=0.005)
+    else:
+        assert [row["value"], row["baseline_value"]] == values
     if row["seeds"]:
         assert row["low"] < row["value"] < row["high"]
 

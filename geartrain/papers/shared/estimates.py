@@ -17,7 +17,7 @@ Values = float | Sequence[float]
 """A value for each seed, or a single number if no seed is involved, as in a simulated step time."""
 
 Published = float | tuple[float, float] | str
-"""The paper's ratio, its lowest and highest, or its words. Empty if we could read no figure."""
+"""The paper's ratio, its lowest and highest, or its words. Empty if we could read no number."""
 
 # JSON has no infinity or NaN, so records hold them as text.
 _Number = Annotated[float, PlainSerializer(lambda value: float(value) if math.isfinite(value) else str(value))]
@@ -33,7 +33,7 @@ class PaperEstimate:
         name: The quantity, as a noun phrase, such as "speedup over S-SGD in time to accuracy".
         values: One for each seed, or a single one without `has_seeds`. Empty if we could not measure it.
         reference: Another method's values with the same seeds, if the quantity is a final quality.
-        published: What the paper reports. Empty if we could read no figure.
+        published: What the paper reports. Empty if we could read no number.
         note: A clause with what a reader must know about the number.
     """
 
@@ -99,8 +99,8 @@ class PaperEstimate:
 
     @property
     def published_text(self) -> str:
-        """What the paper reports, or that we know no figure."""
-        return self.published or "no figure"
+        """What the paper reports, or that we could read no number."""
+        return self.published or "not known"
 
 
 def amount(name: str, values: Values, unit: str = "", published: str = "", note: str = "") -> PaperEstimate:
