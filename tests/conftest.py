@@ -77,6 +77,15 @@ def left_as_found() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def no_launch_of_other_tests() -> Iterator[None]:
+    """Joining a launch sets torchrun's variables, which the processes of later tests would take for their own."""
+    yield
+    for name in list(os.environ):
+        if name.endswith(("RANK", "WORLD_SIZE")) or name.startswith("MASTER_"):
+            del os.environ[name]
+
+
+@pytest.fixture(autouse=True)
 def no_preflight_check(request: pytest.FixtureRequest) -> Iterator[None]:
     """Leave out the preflight check of `gt.train`, which takes longer than most tests. Other processes keep it."""
     with pytest.MonkeyPatch.context() as patches:

@@ -156,9 +156,11 @@ def test_report_prints_to_pdf(folder, tmp_path):
 def test_combined_page_fits_desktop_and_phone(tmp_path):
     predictions = gt.predict(workload="alexnet", gpu="h100", workers=[1, 2], batch=2)
     trained = gt.train("digits", steps=2, engine="simulated", cluster="ethernet-1g")
-    page = gt.combine_reports({"<b>Train": trained, "Predict": predictions}, tmp_path / "both.html")
+    compared = gt.compare(workload="alexnet", strategies="ddp", cluster="ethernet-1g", workers=2, out=tmp_path / "runs")
+    results = {"<b>Train": trained, "Predict": predictions, "Compare": compared}
+    page = gt.combine_reports(results, tmp_path / "all.html")
     for width in (1280, 375):
         seen = run_probe(page, LAYOUT_PROBE, width, tmp_path)
         assert seen["overflow"] <= 0 and seen["timelineDrawn"]
-        assert seen["linkedHeadings"] == ["1. <b>Train", "2. Predict"]
+        assert seen["linkedHeadings"] == ["1. <b>Train", "2. Predict", "3. Compare"]
         assert 300 <= min(seen["chartWidths"]) <= max(seen["chartWidths"]) <= width

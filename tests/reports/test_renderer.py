@@ -31,10 +31,10 @@ def test_results_are_saved_under_a_limit_on_address_space(tmp_path):
 
 @pytest.mark.extended
 def test_run_keeps_its_page_without_a_renderer(aborting_renderer, tmp_path):
-    result = gt.train("digits", steps=2, engine="simulated")
+    result = gt.train("digits", steps=2, engine="simulated", out=tmp_path / "run")
     with pytest.warns(UserWarning, match="figures"):
-        page = result.report(tmp_path / "report.html")
-    assert "<table" in page.read_text()
+        page = gt.combine_reports({"Run": result}, tmp_path / "report.html")
+    assert "digits" in page.read_text()
 
 
 def test_renderer_survives_a_bad_chart_and_restarts_after_it_is_killed():
