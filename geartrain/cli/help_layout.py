@@ -15,7 +15,7 @@ _OPTION_GROUPS = {
     "Model and strategy": "config task workload strategy strategies framework layer-groups",
     "Settings": "lora qlora lora-rank seq-len image-size dtype optimizer micro-batch gradient-checkpointing fused-loss",
     "Hardware": "gpu cluster workers bandwidth engine device compile",
-    "Training": "steps epochs batch batch-per-worker batch-split seed seeds lr-scale lr-scales",
+    "Training": "steps epochs batch batch-per-worker batch-split seed seeds lr-scale lr-scales one-worker-budget",
     "Goals": "target-loss target-metric budget",
     "Evaluation": "evaluate evaluate-every keep-best count-evaluation",
     "Timing": "compute simulate measured-step-time",

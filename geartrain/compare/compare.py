@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import closing
 from dataclasses import replace
+from numbers import Real
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -91,6 +92,7 @@ def compare(
     steps: int | None = None,
     seeds: int | str | Iterable[int] = 1,
     lr_scales: str | Iterable[float] | None = None,
+    one_worker_budget: float = 1.0,
     target_loss: float | None = None,
     target_metric: float | None = None,
     evaluate_every: int = 0,
@@ -119,7 +121,7 @@ def compare(
             peer_to_peer and ddp, or those written for a specialized task such as a graph. `single` always runs on
             one worker, with the global batch of the most workers, and is ranked against them.
             Default workers: 2 and 4, or as many as the cluster has.
-            Several batch sizes need a target. Every strategy, and one worker, is then reported at its best.
+            Several batch sizes need a target. Every strategy is then reported at its best.
         steps: Number of training steps. Default: 50 for a task, 3 for a workload; more if needed to time a whole
             period of each strategy. With a target, `Task.schedule_steps()` or else 500, and all strategies get equal
             time: a run that could still win continues, up to ten times these steps or the end of the schedule. A
@@ -129,6 +131,9 @@ def compare(
         lr_scales: Search the learning rate. Every strategy trains with each of these multiples of the task's learning
             rate, for the same time and seeds, and is reported at its best. If that is the lowest or the highest, it is
             halved or doubled until the result gets worse.
+        one_worker_budget: With a target, one worker alone is trained with several batch sizes and learning rates, and
+            the speedup is over the best of them. This limits the estimated cost of that, as a multiple of the cost of
+            all other runs. 0 skips it, and then there is no speedup. It may be raised on resume.
         target_loss: Stop a run when its model's loss on `eval_data` is at most this. A task without such data is
             judged on a fixed set of training samples, unless they are a stream.
         target_metric: Stop a run when the task's main metric is this or better. One that is no mean over samples,
@@ -167,6 +172,7 @@ def compare(
     seed_list = parse_seeds(seeds)
     scales = parse_lr_scales(lr_scales)
     batches = parse_batch_sizes(batch)
+    one_worker_budget = _parse_one_worker_budget(one_worker_budget)
     # These are read twice, which an iterator would not survive.
     if isinstance(strategies, Iterator):
         strategies = list(strategies)
@@ -177,6 +183,7 @@ def compare(
     worker_counts = sorted(resolve_worker_counts(workers))
 
     with join_launch(timeout, engine) as launch:
+        check_same(launch, {"one_worker_budget": one_worker_budget})
         # The user's files that this block reads are fingerprinted, so that resuming notices changes.
         with track_input_files() as files:
             runs = expand_run_grid(
@@ -228,6 +235,7 @@ def compare(
             "steps": None if steps is None else options.steps,
             "seeds": list(seed_list),
             "lr_scales": list(scales) or None,
+            "one_worker_budget": one_worker_budget,
             "target_loss": target_loss,
             "target_metric": target_metric,
             "evaluate_every": options.evaluate_every,
@@ -239,7 +247,9 @@ def compare(
             "log_every": options.log_every,
         }
         restorable = all(is_named(value) for value in named.values())
-        grid = replace(grid, arguments=arguments, restorable=restorable, files=files)
+        grid = replace(
+            grid, one_worker_budget=one_worker_budget, arguments=arguments, restorable=restorable, files=files
+        )
 
         with closing(grid.engines):
             grid.check()
@@ -405,6 +415,15 @@ def parse_batch_sizes(given: int | Iterable[int] | None) -> list[int]:
     if not sizes:
         raise ConfigurationError("{} is empty; give one or more batch sizes, like 64 or [64, 128]", Option("batch"))
     return sizes
+
+
+def _parse_one_worker_budget(given: object) -> float:
+    if isinstance(given, bool) or not isinstance(given, Real) or not 0 <= float(given) < math.inf:
+        raise ConfigurationError(
+            "{}: give a multiple of the cost of the other runs, like 2, or 0 to skip tuning one worker",
+            Option("one_worker_budget", given),
+        )
+    return float(given)
 
 
 def parse_lr_scales(given: str | Iterable[float] | None) -> tuple[float, ...]:

@@ -11,9 +11,10 @@ from rich.table import Table
 from geartrain.common.options import Option
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.compare.grid import Grid, folder_name
+from geartrain.compare.one_worker import has_sharded_data
 from geartrain.compare.plot import Axis, comparison_figure
 from geartrain.compare.table import column_legends, entries_legend, entries_table, equal_time_legend, runs_table
-from geartrain.core.results.run_result import Baseline, RunResult
+from geartrain.core.results.run_result import ONE_WORKER, Baseline, RunResult
 from geartrain.core.trace.run_files import pretty_json, to_jsonable
 from geartrain.reports.bandwidth import bandwidth_sweeps, describe_sweep, find_crossovers
 from geartrain.reports.entries import Entry, best_entries, best_entry, tuning_searches
@@ -32,7 +33,7 @@ class Comparison(Result):
 
     Attributes:
         results: One result for each run that started, ordered by cluster, number of workers and strategy.
-        one_worker_results: The runs of one worker alone, where its time to the target could not be extrapolated.
+        one_worker_results: The runs that tuned one worker alone, if there is a target.
         baselines: The step of one worker alone, by cluster and batch size.
         baseline_errors: Why a baseline failed, under the same names. Resuming runs it again.
         interrupted: Whether the user stopped the comparison.
@@ -84,6 +85,7 @@ class Comparison(Result):
         """Return a figure of the learning curves, of the time to target against bandwidth, or of scaling.
 
         Each line is a strategy's mean over seeds at its best learning rate, in a band of one standard deviation.
+        With a target, one worker at its best setting is a gray line.
         A learning curve ends with the first seed that stops, and the others continue as thin lines.
 
         Args:
@@ -185,12 +187,20 @@ class Comparison(Result):
             yield Paragraph(line, "yellow")
         legends = entries_legend(self.grid)
         legends += equal_time_legend(self.grid)
-        if any(_is_one_worker_extrapolated(verdict) for verdict in verdicts):
-            legends.append("One worker's time is extrapolated; add the strategy `single` to train it.")
+        legends += self._one_worker_legend(verdicts)
         if details:
             legends += column_legends(self.grid, self.results)
         for legend in legends:
             yield Paragraph(legend, "dim")
+
+    def _one_worker_legend(self, verdicts: Sequence[Verdict]) -> list[str]:
+        if not self.grid.options.has_target:
+            return []
+        if has_sharded_data(self.grid):
+            return ["There is no speedup over one worker, because each process has only a part of the data."]
+        if any(verdict.one_worker for verdict in verdicts):
+            return ["One worker is shown at the best batch size and learning rate that were tried."]
+        return []
 
     def problems(self) -> list[str]:
         """Return the errors and warnings among `main_items`, for a reader who gets JSON instead."""
@@ -226,7 +236,15 @@ class Comparison(Result):
         """Return messages for runs that failed, were interrupted or never ran."""
         names_by_error: dict[str, list[str]] = {}  # one user error often fails many runs; report it once
         started = [*self.results, *self.one_worker_results]
+        # Tuning tries settings that may diverge or be too large. That is no failure if another setting works.
+        tuned_clusters = {verdict.scope.cluster for verdict in self.verdicts if verdict.one_worker}
         for result in started:
+            if (
+                result.setup.strategy == ONE_WORKER
+                and result.setup.cluster in tuned_clusters
+                and not result.interrupted
+            ):
+                continue
             error = result.error
             if result.interrupted:
                 error = f"stopped after {result.steps} of {result.setup.max_steps} steps ({error})"
@@ -249,12 +267,6 @@ class Comparison(Result):
             for worker, reason in result.nodes.lost_workers.items():
                 lines.append(f"{result.setup.description}: worker {worker} {reason}; the others continued without it")
         return lines
-
-
-def _is_one_worker_extrapolated(verdict: Verdict) -> bool:
-    if verdict.one_worker is None or verdict.scope.basis != "time to target":
-        return False
-    return verdict.one_worker.runs[0].timing.training_time is None
 
 
 def _table_rows(entries: Sequence[Entry], verdicts: Sequence[Verdict]) -> list[Entry]:

@@ -13,9 +13,10 @@ from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_can_start_ranks, check_int_range
 from geartrain.compare.measure import describe_compared_run
-from geartrain.core.results.run_result import ONE_WORKER, RunSetup
+from geartrain.core.results.run_result import RunSetup
 from geartrain.core.strategy import Strategy, check_batch_size, check_supports_meta
 from geartrain.core.sync_batch_norm import check_sync_batch_norm
+from geartrain.reports.loader import OneWorkerTrial
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.engine import check_faults_supported
 from geartrain.simulator.runs.backend import place
@@ -82,12 +83,12 @@ class Adjustments:
     Attributes:
         step_limits: The steps of runs, by the names of their folders. Any other run has the comparison's `steps`.
         added_lr_scales: The scales that extend a search whose best scale was at its edge, by `lr_search_key`.
-        one_worker_clusters: The names of the clusters on which one worker alone is trained to the target.
+        one_worker_trials: The trainings that tune one worker alone, in the order in which they were decided.
     """
 
     step_limits: Mapping[str, int] = field(default_factory=dict)
     added_lr_scales: Mapping[LrSearchKey, Sequence[float]] = field(default_factory=dict)
-    one_worker_clusters: Sequence[str] = ()
+    one_worker_trials: Sequence[OneWorkerTrial] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,6 +105,7 @@ class Grid:
         evaluation_intervals: Replaces `evaluate_every` of the options for these batch sizes.
         depends_on_split: Whether exact strategies learn otherwise than one worker does, as with batch norm.
         baseline: The single-worker strategy that efficiency is measured against, or None to omit efficiency.
+        one_worker_budget: See `geartrain.compare`. It needs a `baseline`.
         processes: Number of simulated runs at the same time; above 1, they run in separate processes.
         arguments, restorable, files, earlier_workers: See `SavedGrid`.
     """
@@ -120,6 +122,7 @@ class Grid:
     adjustments: Adjustments = Adjustments()
     depends_on_split: bool = False
     baseline: Strategy | None = None
+    one_worker_budget: float = 0.0
     processes: int = 1
     arguments: Mapping[str, Any] = field(default_factory=dict)
     restorable: bool = False
@@ -139,8 +142,8 @@ class Grid:
                 baseline_names.add(name)
                 jobs.append(self._baseline_job(repetitions[0]))
             jobs += repetitions
-        for cluster in self.adjustments.one_worker_clusters:
-            jobs += self._one_worker_jobs(cluster)
+        latest_trials = {trial.key: trial for trial in self.adjustments.one_worker_trials}
+        jobs += [self.one_worker_job(trial) for trial in latest_trials.values()]
         return jobs
 
     @property
@@ -182,8 +185,7 @@ class Grid:
         return sizes
 
     def _repetitions(self, run: Run, lr_scales: Sequence[float | None], options: RunOptions) -> list[Job]:
-        strategy = ONE_WORKER if options.is_one_worker else str(run.strategy)
-        added = self.adjustments.added_lr_scales.get((strategy, run.cluster.name, run.workers, run.batch), ())
+        added = self.adjustments.added_lr_scales.get((str(run.strategy), run.cluster.name, run.workers, run.batch), ())
         given_steps = options.steps if options.has_target else None
         # `overwrite` is about the comparison's folder, which is emptied before the first run.
         options = replace(options, seed_varies=len(self.seeds) > 1, given_steps=given_steps, overwrite=False)
@@ -197,6 +199,8 @@ class Grid:
         if run.batch in self.evaluation_intervals:
             options = replace(options, evaluate_every=self.evaluation_intervals[run.batch])
         setup = describe_compared_run(run, options, self.engines)
+        if self.run_lr_scales:
+            setup = setup.model_copy(update={"is_tuned": True})
         options = replace(options, name=folder_name(setup))
         if options.out is not None:
             options = replace(options, out=options.out / options.name)
@@ -207,20 +211,26 @@ class Grid:
             setup = setup.model_copy(update={"max_steps": steps})
         return Job(run, options, self.startup, setup)
 
-    def _one_worker_jobs(self, cluster: str) -> list[Job]:
-        """Return the jobs that train one worker alone, with the batch sizes and learning rates of the most workers."""
-        on_cluster = [(run, scales) for run, scales in self._runs_with_scales() if run.cluster.name == cluster]
-        first = max((run for run, _ in on_cluster), key=lambda run: run.workers)
-        scales_by_batch: dict[int, list[float | None]] = {}
-        for run, scales in on_cluster:
-            if run.workers == first.workers:
-                scales_by_batch.setdefault(run.batch, []).extend(scales)
-        options = replace(self.options, is_one_worker=True, batch_varies=len(scales_by_batch) > 1, keep_model=False)
-        jobs = []
-        for batch, scales in scales_by_batch.items():
-            alone = unchecked_copy(self._on_one_worker(first), batch=batch)
-            jobs += self._repetitions(alone, list(dict.fromkeys(scales)), options)
-        return jobs
+    def one_worker_job(self, trial: OneWorkerTrial) -> Job:
+        """Return the job of a trial, whose cluster and strategy must be those of one of the `runs`."""
+        compared = next(
+            run for run in self.runs if (run.cluster.name, str(run.strategy)) == (trial.cluster, trial.strategy)
+        )
+        options = replace(
+            self.options,
+            steps=trial.steps,
+            given_steps=self.options.steps,
+            seed=trial.seed,
+            seed_varies=len(self.seeds) > 1,
+            lr_scale=trial.lr_scale,
+            batch_varies=True,
+            is_one_worker=True,
+            keep_model=False,
+            log_to=None,
+            overwrite=False,
+            resume=self.options.out is not None,  # a trial with fewer steps may have left checkpoints
+        )
+        return self._job(unchecked_copy(self._on_one_worker(compared), batch=trial.batch), options)
 
     def _on_one_worker(self, run: Run) -> Run:
         strategy = self.baseline

@@ -66,7 +66,9 @@ class ComparisonFolder:
             earlier_workers=sorted(earlier - _worker_counts(grid.setups)),
             adjustments=_saved_adjustments(saved, grid),
         )
-        if saved.runs != self.grid.setups:  # more steps or other workers, which later resumes must know
+        # Later resumes must know of more steps, other workers or another budget.
+        has_other_budget = saved.arguments.get("one_worker_budget") != grid.arguments.get("one_worker_budget")
+        if saved.runs != self.grid.setups or has_other_budget:
             write_files_atomically({path / GRID_FILE: _saved(self.grid)})
 
     def save_grid(self, grid: Grid) -> None:
@@ -98,6 +100,7 @@ def _saved(grid: Grid) -> bytes:
             "files": grid.files,
             "earlier_workers": grid.earlier_workers,
             "step_limits": grid.adjustments.step_limits,
+            "one_worker_trials": grid.adjustments.one_worker_trials,
             "runs": grid.setups,
         }
     )
@@ -107,7 +110,7 @@ def _saved(grid: Grid) -> bytes:
 def _has_added_scale(setup: RunSetup, saved: SavedGrid) -> bool:
     """Return whether the run has a learning-rate scale that the user did not give."""
     given = saved.arguments.get("lr_scales")
-    return given is not None and setup.lr_scale not in given
+    return setup.strategy != ONE_WORKER and given is not None and setup.lr_scale not in given
 
 
 def _given_steps(saved: SavedGrid) -> int:
@@ -133,8 +136,9 @@ def _saved_adjustments(saved: SavedGrid, grid: Grid) -> Adjustments:
         if name not in saved.runs and continued in limits:  # its checkpoint may be beyond the comparison's steps
             limits[name] = limits[continued]
 
-    clusters = dict.fromkeys(setup.cluster for setup in saved.runs.values() if setup.strategy == ONE_WORKER)
-    return Adjustments(step_limits=limits, added_lr_scales=added, one_worker_clusters=tuple(clusters))
+    compared = {(run.cluster.name, str(run.strategy)) for run in grid.runs}
+    trials = tuple(trial for trial in saved.one_worker_trials if (trial.cluster, trial.strategy) in compared)
+    return Adjustments(step_limits=limits, added_lr_scales=added, one_worker_trials=trials)
 
 
 @contextmanager
@@ -179,7 +183,7 @@ def restore_arguments(folder: Path, given: Mapping[str, Any]) -> dict[str, Any]:
         if arguments.get(name) and name not in given:
             check_saved_task_is_trusted(arguments[name])
     if "workers" in given and set(given["workers"]) != _worker_counts(saved.runs) and not arguments.get("batch"):
-        arguments["batch"] = max(setup.batch for setup in saved.runs.values())
+        arguments["batch"] = max(setup.batch for setup in saved.runs.values() if setup.strategy != ONE_WORKER)
     return {**arguments, **given}
 
 
@@ -255,7 +259,7 @@ def _argument_differences(saved: Mapping[str, Any], current: Mapping[str, Any]) 
     """Name the arguments that changed. Another spelling alone is no obstacle, so this only explains an error."""
     lines = []
     for name, value in current.items():
-        if name not in ("steps", "workers", "log_to", "log_every") and value != saved.get(name):
+        if name not in ("steps", "workers", "one_worker_budget", "log_to", "log_every") and value != saved.get(name):
             lines.append(f"here {_describe_argument(name, value)}, there {_describe_argument(name, saved.get(name))}")
     return lines
 

@@ -32,11 +32,11 @@ def comparison_figure(verdicts: Sequence[Verdict], x: Axis | None, y: Quality | 
         raise UnknownNameError("vertical axis", str(y), get_args(Quality))
     entries: list[Entry] = []
     for verdict in verdicts:
-        entries += verdict.entries
+        entries += verdict.trained_entries
     styles = LineStyles.from_runs([entry.runs[0] for entry in entries])
 
     asks_for_curves = y is not None or cluster is not None
-    with_scaling = x is None and not asks_for_curves and has_scaling(entries)
+    with_scaling = x is None and not asks_for_curves and any(has_scaling(verdict.entries) for verdict in verdicts)
     if x is None:
         x = "time"
         if not asks_for_curves and sum(len(sweep) for sweep in bandwidth_sweeps(verdicts)) == len(verdicts):
@@ -75,7 +75,7 @@ def _learning_curve_charts(
     charts = {}
     for verdict in verdicts:
         if cluster in (None, verdict.scope.cluster):
-            chart = learning_curve_chart(verdict.entries, styles, x, y)
+            chart = learning_curve_chart(verdict.trained_entries, styles, x, y)
             if chart is not None:
                 charts[verdict.scope.cluster] = chart
     if charts:

@@ -9,7 +9,7 @@ from typing import Any
 
 from geartrain.compare.grid import Grid, Job
 from geartrain.core.context import Context
-from geartrain.core.results.run_result import RunResult
+from geartrain.core.results.run_result import RunResult, RunSetup
 from geartrain.core.strategy import Strategy
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.cluster import Cluster, ServicePlacement
@@ -39,11 +39,17 @@ def training_key(job: Job) -> Hashable | None:
         return None
     if learning_depends_on_timing(run.strategy):
         return None
-    config = job.setup.config
-    machines = {name: value for name, value in config["cluster"].items() if name not in _NETWORK_FIELDS}
     setup = job.setup
     training = (setup.strategy, run.workers, run.batch, setup.seed, setup.lr_scale, options.steps)
-    return training, config["compute"], json.dumps(machines)
+    return training, machines_key(setup)
+
+
+def machines_key(setup: RunSetup) -> Hashable:
+    """Return a value that is equal for runs on simulated clusters which differ only in their network."""
+    if setup.engine != "simulated":
+        return setup.cluster
+    machines = {name: value for name, value in setup.config["cluster"].items() if name not in _NETWORK_FIELDS}
+    return setup.config["compute"], json.dumps(machines)
 
 
 def group_by_training(grid: Grid, indices: Sequence[int]) -> list[list[int]]:

@@ -15,13 +15,12 @@ from dataclasses import replace
 from statistics import median_low
 
 from geartrain.compare.grid import Adjustments, Grid, Job, folder_name, lr_search_key
+from geartrain.compare.one_worker import next_trials
 from geartrain.compare.retiming import training_key
 from geartrain.compare.tuner import next_lr_scales, step_limit
-from geartrain.core.results.run_result import RunResult, RunSetup
-from geartrain.core.task.definition import data_sources
+from geartrain.core.results.run_result import ONE_WORKER, RunResult, RunSetup
 from geartrain.reports.entries import Entry, best_entry, group_runs, lr_scale_at_edge, tuning_searches
 from geartrain.reports.equal_time import cut_short_before, is_short_of, time_of_slowest, time_to_lose
-from geartrain.reports.ranking import rank_runs
 
 _EXTENSION_MARGIN = 1.1
 """A run that needs more time gets this multiple of the estimated steps, so that it rarely runs a third time."""
@@ -45,7 +44,7 @@ def waiting_runs(grid: Grid) -> set[str]:
         return set()
     searches: dict[_SearchKey, list[Job]] = {}
     for job in grid.jobs:
-        if not job.is_baseline:
+        if not job.is_baseline and not job.options.is_one_worker:
             searches.setdefault(_search_key(job.setup), []).append(job)
     waiting = set()
     for jobs in searches.values():
@@ -65,12 +64,18 @@ def next_round(grid: Grid, results: Sequence[RunResult]) -> Grid | None:
     """
     decisions: list[Callable[[Grid, Sequence[RunResult]], Adjustments]] = [_widen_searches]
     if grid.options.has_target:
-        decisions = [_start_waiting_runs, _extend_runs, _widen_searches, _train_one_worker]
+        decisions = [_start_waiting_runs, _extend_runs, _widen_searches]
+    compared = [run for run in results if run.setup.strategy != ONE_WORKER]
     for decide in decisions:
-        adjustments = decide(grid, results)
+        adjustments = decide(grid, compared)
         if adjustments != grid.adjustments:
             return replace(grid, adjustments=adjustments)
-    return None
+
+    trials = next_trials(grid, results) if grid.options.has_target else []
+    if not trials:
+        return None
+    all_trials = (*grid.adjustments.one_worker_trials, *trials)
+    return replace(grid, adjustments=replace(grid.adjustments, one_worker_trials=all_trials))
 
 
 def _start_waiting_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
@@ -172,22 +177,3 @@ def _widen_searches(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
             if scale < edge == min(tried) or scale > edge == max(tried):
                 added[key] = (*added.get(key, ()), scale)
     return replace(grid.adjustments, added_lr_scales=added)
-
-
-def _train_one_worker(grid: Grid, results: Sequence[RunResult]) -> Adjustments:
-    """Train one worker alone on each cluster where its time to the target does not follow from the others' steps."""
-    task = grid.runs[0].task
-    source = None if task is None else data_sources(task).get("train_data")
-    if grid.baseline is None or (source is not None and source.is_shard):  # one process has only a part of the data
-        return grid.adjustments
-    clusters = list(grid.adjustments.one_worker_clusters)
-    for verdict in rank_runs(results):
-        runs = [run for run in results if run.setup.cluster == verdict.scope.cluster]
-        is_trained = verdict.scope.workers == 1 or any(run.setup.is_single for run in runs)
-        fits = any(run.baseline is not None and run.baseline.fits for run in runs)
-        is_extrapolated = verdict.one_worker is not None and not grid.depends_on_split
-        if verdict.scope.basis == "time to target" and fits and not is_trained and not is_extrapolated:
-            clusters.append(verdict.scope.cluster)
-    if len(clusters) == len(grid.adjustments.one_worker_clusters):
-        return grid.adjustments
-    return replace(grid.adjustments, one_worker_clusters=clusters)

@@ -94,6 +94,10 @@ def _complete(
             pending.append(index)
 
     try:
+        for index in pending:
+            job = grid.jobs[index]
+            if job.options.is_one_worker:
+                grid.engines.add_batch_size(job.run.cluster, job.run.batch)
         for index, result in execute_jobs(grid, pending, progress, executor):
             job = grid.jobs[index]
             comparison.interrupted |= result.interrupted

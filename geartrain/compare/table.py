@@ -12,7 +12,7 @@ from geartrain.common.number_format import format_metric, format_metrics, format
 from geartrain.common.table_format import build_table, choose_time_unit, format_table_time
 from geartrain.common.units import format_memory, format_size
 from geartrain.compare.grid import Grid
-from geartrain.core.results.run_result import ONE_WORKER, RunResult, main_metric_name
+from geartrain.core.results.run_result import ONE_WORKER, RunResult, RunSetup, main_metric_name
 from geartrain.reports.entries import Entry, Quantity, describe_time_to_target
 
 LEGEND = (
@@ -92,10 +92,11 @@ def _label_columns(grid: Grid, results: Sequence[RunResult], *, with_seed: bool 
     settings = ("cluster", "workers", "batch", "seed") if with_seed else ("cluster", "workers", "batch")
     for name in settings:
         differs = len({getattr(result.setup, name) for result in results if result.setup.strategy != ONE_WORKER}) > 1
-        is_chosen = name == "batch" and (grid.tunes_batch or grid.run_lr_scales)
+        is_chosen = name == "batch" and (grid.run_lr_scales or any(result.setup.batch_varies for result in results))
         if differs or is_chosen:
             columns[name] = _column(results, f"setup.{name}", str)
-    columns["lr\nscale"] = _column(results, "setup.lr_scale", "{:g}".format)
+    if any(result.setup.lr_scale is not None for result in results):
+        columns["lr\nscale"] = _column(results, "setup.lr_scale", "{:g}".format, missing="1")
     return columns
 
 
@@ -194,14 +195,18 @@ def _any_run_compresses(results: Sequence[RunResult]) -> bool:
     return any(result.timing.codec > 0 for result in results)
 
 
+def _compared_setups(grid: Grid) -> list[RunSetup]:
+    return [setup for setup in grid.setups.values() if setup.strategy != ONE_WORKER]
+
+
 def _title(grid: Grid) -> str:
-    setups = [setup for setup in grid.setups.values() if setup.strategy != ONE_WORKER]
+    setups = _compared_setups(grid)
     clusters = ", ".join(dict.fromkeys(setup.cluster for setup in setups))
     title = f"{setups[0].task} on {clusters}, {setups[0].engine}"
     if len({setup.workers for setup in setups}) == 1:
         title += f", {setups[0].workers} worker(s)"
     limit = "at most " if grid.options.has_target else ""
-    steps = max(setup.max_steps for setup in grid.setups.values())
+    steps = max(setup.max_steps for setup in setups)
     sizes = " or ".join(map(str, sorted({setup.samples_per_step for setup in setups})))
     return f"{title}: {limit}{steps} step(s) of {sizes} samples"
 
@@ -227,7 +232,7 @@ def entries_legend(grid: Grid) -> list[str]:
 def equal_time_legend(grid: Grid) -> list[str]:
     """Return which strategies got more than the comparison's steps, or nothing if none did."""
     steps = grid.options.steps
-    extended = dict.fromkeys(setup.strategy for setup in grid.setups.values() if setup.max_steps > steps)
+    extended = dict.fromkeys(setup.strategy for setup in _compared_setups(grid) if setup.max_steps > steps)
     if not extended:
         return []
     return [f"For equal time, {', '.join(extended)} continued beyond {steps} steps; the limit is {grid.most_steps}."]

@@ -181,8 +181,6 @@ def describe_time_to_target(runs: Sequence[RunResult]) -> str:
         return f"only {num_reached} of {len(runs)} seeds"
     if not entry.succeeded:
         return "not reached"
-    if runs[0].timing.training_time is None:  # one worker's step was only timed
-        return "-"
     return f"more than {format_table_time(entry.least_time_to_target)}"
 
 

@@ -9,7 +9,7 @@ from statistics import fmean, median, stdev
 from typing import TYPE_CHECKING, Literal
 
 from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better, loss_name
-from geartrain.core.results.run_result import RunResult
+from geartrain.core.results.run_result import ONE_WORKER, RunResult
 from geartrain.reports.charts import ChartAxis, LineSeries, line_chart
 from geartrain.reports.comparison_figures import LineStyles, downsampling_stride, figure_title
 from geartrain.reports.entries import Entry
@@ -51,7 +51,10 @@ def learning_curve_chart(
         return None
     runs = _all_runs(entries)
     target = _target(runs, y)
-    return line_chart(series, _progress_axis(runs[0], series, x), _quality_axis(runs, series, y), target=target)
+    x_axis = _progress_axis(runs[0], series, x)
+    if x == "bytes":  # a logarithmic axis has no place for zero, and a linear one hides the line behind the other axis
+        series = [line if line.points[-1][0] else replace(line, name=f"{line.name} (sends nothing)") for line in series]
+    return line_chart(series, x_axis, _quality_axis(runs, series, y), target=target)
 
 
 def learning_curve_figures(entries: Sequence[Entry], styles: LineStyles, group_title: str = "") -> list[FigureView]:
@@ -61,8 +64,11 @@ def learning_curve_figures(entries: Sequence[Entry], styles: LineStyles, group_t
     remarks = ""
     if any(len(entry.runs) > 1 for entry in entries):
         remarks += " Mean and standard deviation over seeds; after the first has stopped, the others are thin lines."
-    if any(run.setup.lr_scale is not None and run.setup.command == "compare" for run in runs):
+    tuned = {run.setup.strategy for run in runs if run.setup.lr_scale is not None and run.setup.command == "compare"}
+    if tuned - {ONE_WORKER}:
         remarks += " Each strategy is shown at its best learning rate."
+    if ONE_WORKER in tuned:
+        remarks += " One worker has its own batch size and learning rate."
 
     figures = []
     panels: list[tuple[Progress, str, str]] = [

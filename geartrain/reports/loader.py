@@ -12,6 +12,7 @@ import io
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast
 
@@ -19,6 +20,7 @@ from pydantic import BaseModel, Field
 
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.input_files import read_bytes, validate_json
+from geartrain.common.resource_limits import MAX_SEED
 from geartrain.common.storage import wrap_read_errors
 from geartrain.core.results.run_result import Baseline, RunResult, RunSetup
 from geartrain.core.results.schemas import Count
@@ -29,13 +31,35 @@ from geartrain.core.trace.run_files import (
     TRACE_FILE,
     read_checksummed_json,
 )
-from geartrain.reports.schemas import ArgumentsSchema, StepSchema, TraceSchema
+from geartrain.reports.schemas import ArgumentsSchema, FiniteFloat, StepSchema, TraceSchema
 
 RESULTS_FILE = "compare.json"
 GRID_FILE = "grid.json"
 BASELINES_FILE = "baselines.json"
 
 JsonObject = Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class OneWorkerTrial:
+    """A training of one worker alone, with which a comparison tunes it.
+
+    Attributes:
+        strategy: The compared strategy that it stands beside. One worker runs it too if a plain loop does other work.
+        steps: The most that it may take.
+    """
+
+    cluster: str
+    strategy: str
+    batch: Annotated[Count, Field(ge=1)]
+    lr_scale: Annotated[FiniteFloat, Field(gt=0)]
+    seed: Annotated[int, Field(ge=0, le=MAX_SEED)]
+    steps: Annotated[Count, Field(ge=1)]
+
+    @property
+    def key(self) -> tuple[str, int, float, int]:
+        """What it has in common with a later trial that replaces it, and has more steps."""
+        return self.cluster, self.batch, self.lr_scale, self.seed
 
 
 class SavedGrid(BaseModel):
@@ -47,6 +71,7 @@ class SavedGrid(BaseModel):
         files: Content fingerprint of each user file that affects the runs.
         earlier_workers: Numbers of workers that the comparison had before it was resumed with others.
         step_limits: The steps that the comparison has chosen for runs so far, by the names of their folders.
+        one_worker_trials: Those that it has started so far, in order.
         runs: Each run by the name of its folder, in order.
     """
 
@@ -56,6 +81,7 @@ class SavedGrid(BaseModel):
     files: dict[str, str]
     earlier_workers: list[Count] = Field(default_factory=list)
     step_limits: dict[str, Annotated[Count, Field(ge=1)]] = Field(default_factory=dict)
+    one_worker_trials: list[OneWorkerTrial] = Field(default_factory=list)
     runs: Annotated[dict[str, RunSetup], Field(min_length=1)]
 
 

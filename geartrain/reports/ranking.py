@@ -27,6 +27,7 @@ from geartrain.reports.equal_time import (
     time_to_lose,
     time_tolerance,
 )
+from geartrain.reports.one_worker import cut_short_trials, is_tuned
 from geartrain.reports.verdict import (
     Caveat,
     CaveatKind,
@@ -101,28 +102,27 @@ def _rank_group(group: RunGroup) -> Verdict:
             decision = _with_missed_target(decision, finished, searches)
     ranking = decision.ranking
 
-    one_worker = _one_worker(ranking, contenders, by_target=bool(reached))
-    alone = next((entry for entry in candidates if entry.workers == 1), one_worker)
     scaling = None
-    if alone and ranking and workers > 1:
-        if alone.runs[0].memory.shortage:
-            scaling = Scaling(ScalingKind.ONE_WORKER_OUT_OF_MEMORY)
-            one_worker = None
-        elif reached:
-            scaling = _scaling_by_time_to_target(alone, ranking, contenders)
-        elif not setup.has_target:
+    if setup.has_target:
+        trials = [entry for entry in contenders if entry.strategy == ONE_WORKER]
+        one_worker = _best_trial([trial for trial in trials if trial not in entries])
+        if ranking and workers > 1:
+            scaling = _scaling_to_target(ranking, contenders, trials)
+    else:
+        one_worker = _timed_one_worker(ranking)
+        alone = next((entry for entry in candidates if entry.workers == 1), one_worker)
+        if alone and ranking and workers > 1:
             scaling = _scaling_by_step_time(alone, ranking)
+    if one_worker and one_worker.runs[0].memory.shortage:
+        one_worker = None
     speedup = scaling.speedup if scaling and not scaling.is_bound else None
-    if setup.has_clients and scaling and scaling.kind is not ScalingKind.FASTER:
+    if setup.has_clients and not setup.has_target and scaling and scaling.kind is not ScalingKind.FASTER:
         scaling = None  # clients cannot hand their data to one worker, even if it is faster
 
     warnings = []
     if finished:  # otherwise each warning would only repeat the doubt
         for entry, search in zip(entries, searches, strict=True):
             warnings += _entry_warnings(entry, search)
-        trained_alone = [entry for entry in contenders if entry.strategy == ONE_WORKER]
-        if trained_alone:
-            warnings += _entry_warnings(best_entry(trained_alone), trained_alone)
     warnings += _run_warnings(entries)
     if any(TRAINING_SET_LOSS in run.quality.metrics for run in group.runs):
         warnings.append(Caveat(CaveatKind.TARGET_ON_TRAINING_DATA))
@@ -198,41 +198,22 @@ def _earliest_stop(entry: Entry) -> Stop:
 # --- one worker ---
 
 
-def _one_worker(ranking: Sequence[Entry], contenders: Sequence[Entry], *, by_target: bool) -> Entry | None:
-    """Return the runs of one worker alone, or None if there are none, or if it is among the compared strategies."""
-    trained = [entry for entry in contenders if entry.strategy == ONE_WORKER]
-    if trained:
-        best = best_entry(trained)
-        return best if best.statistics("step_time") else None
+def _timed_one_worker(ranking: Sequence[Entry]) -> Entry | None:
+    """Return runs with only the step time of one worker alone, or None if that is missing or among the `ranking`."""
     if not ranking or any(entry.workers == 1 for entry in ranking):
         return None
     reference = next((entry for entry in ranking if entry.runs[0].is_exact), ranking[0])
     if reference.runs[0].setup.is_own_baseline:  # another strategy's baseline does other work than the best one
         reference = ranking[0]
-    if by_target:
-        # Only an exact strategy tells how many steps one worker needs, and only for its own batch size.
-        has_one_batch = len({entry.batch for entry in contenders}) == 1
-        is_compared = any(entry.workers == 1 for entry in contenders)
-        if is_compared or not has_one_batch or not reference.runs[0].is_exact:
-            return None
-    return _extrapolate_one_worker(reference)
-
-
-def _extrapolate_one_worker(reference: Entry) -> Entry | None:
-    """Return runs with the steps of `reference` and the step time of one worker alone, or None if that is missing."""
     runs = []
     for run in reference.runs:
         if run.baseline is None or run.efficiency is None:
             return None
-        time = None
-        if run.timing.time_to_target is not None:
-            time = run.timing.time_to_target * run.setup.workers * run.efficiency
         setup = run.setup.replace(
             strategy=ONE_WORKER, workers=1, injects_faults=False, samples_per_step=run.setup.baseline_samples
         )
         alone = RunResult(setup=setup, steps=run.steps)
-        alone = alone.with_quality(evaluations=run.quality.evaluations, steps_to_target=run.quality.steps_to_target)
-        alone = alone.with_timing(step_time=run.baseline.step_time, compute=run.baseline.step_time, time_to_target=time)
+        alone = alone.with_timing(step_time=run.baseline.step_time, compute=run.baseline.step_time)
         if not run.baseline.fits:
             alone = alone.with_memory(shortage="out of memory")
         runs.append(alone)
@@ -240,6 +221,8 @@ def _extrapolate_one_worker(reference: Entry) -> Entry | None:
 
 
 def _scaling_by_step_time(alone: Entry, ranking: Sequence[Entry]) -> Scaling | None:
+    if alone.runs[0].memory.shortage:
+        return Scaling(ScalingKind.ONE_WORKER_OUT_OF_MEMORY)
     best = next((entry for entry in ranking if entry.workers > 1), None)
     if best is None or (alone.strategy != ONE_WORKER and alone not in ranking):
         return None
@@ -247,6 +230,59 @@ def _scaling_by_step_time(alone: Entry, ranking: Sequence[Entry]) -> Scaling | N
     if is_tie(1.0, speedup, time_tolerance(best.runs[0])):
         return _no_faster(speedup, is_bound=False)
     return Scaling(ScalingKind.FASTER, best.strategy, speedup)
+
+
+def _best_trial(trials: Sequence[Entry]) -> Entry | None:
+    finished = [trial for trial in trials if trial.statistics("step_time")]
+    return best_entry(finished) if finished else None
+
+
+def _scaling_to_target(
+    ranking: Sequence[Entry], contenders: Sequence[Entry], trials: Sequence[Entry]
+) -> Scaling | None:
+    """Compare several workers with one. They count as faster only if it was tuned, by `trials` or by a search."""
+    first = ranking[0].runs[0]
+    is_reached = ranking[0].statistics("time_to_target") is not None
+    if first.setup.has_clients:
+        return Scaling(ScalingKind.DATA_OF_CLIENTS) if is_reached else None
+    singles = [entry for entry in contenders if entry.runs[0].setup.is_single and entry.statistics("step_time")]
+    fitting = [entry for entry in singles if not entry.runs[0].memory.shortage]
+    if not fitting and (singles or (first.baseline is not None and not first.baseline.fits)):
+        return Scaling(ScalingKind.ONE_WORKER_OUT_OF_MEMORY)
+
+    scaling = None
+    repeated = [entry for entry in fitting if len(entry.runs) >= len(ranking[0].runs)]
+    if repeated:
+        alone = best_entry(repeated)
+        if alone.statistics("time_to_target"):  # `is_tuned` judges the trials that were cut short
+            contenders = [entry for entry in contenders if entry.strategy != ONE_WORKER]
+        elif not is_reached:
+            return None
+        scaling = _scaling_by_time_to_target(alone, ranking if is_reached else (), contenders)
+    if not is_reached:
+        return scaling if scaling is not None and scaling.speedup is not None else None
+    if scaling is None:
+        return _untuned_scaling(Scaling(ScalingKind.UNKNOWN), trials) if trials else None
+    if scaling.kind is not ScalingKind.FASTER or is_tuned(trials):
+        return scaling
+    if any(entry.runs[0].setup.is_tuned for entry in repeated):
+        return scaling
+    if not trials:
+        return None
+    if scaling.is_bound:  # a lower bound of an upper bound says nothing
+        return _untuned_scaling(Scaling(ScalingKind.UNKNOWN), trials)
+    return _untuned_scaling(replace(scaling, kind=ScalingKind.FASTER_THAN_UNTUNED, is_bound=True), trials)
+
+
+def _untuned_scaling(scaling: Scaling, trials: Sequence[Entry]) -> Scaling:
+    """Add why the `trials` have not found the best setting of one worker."""
+    interrupted = [trial for trial in trials if any(run.interrupted for run in trial.runs)]
+    for trial in [*interrupted, *cut_short_trials(trials)]:
+        if any(run.timing.time_to_target is None for run in trial.runs):
+            stop = _earliest_stop(trial)
+            if stop.cause is not StopCause.STEP_LIMIT:  # the steps of a trial are limited only by the budget
+                return replace(scaling, stop=stop)
+    return replace(scaling, needs_budget=any(trial.succeeded for trial in trials))
 
 
 def _scaling_by_time_to_target(alone: Entry, ranking: Sequence[Entry], contenders: Sequence[Entry]) -> Scaling | None:
@@ -270,9 +306,12 @@ def _scaling_by_time_to_target(alone: Entry, ranking: Sequence[Entry], contender
     if is_tie(1.0, highest, tolerance):
         return _no_faster(highest, is_bound=is_bound)
     first_cut = min([*cut, *cut_alone], key=lambda entry: entry.least_time_to_target)
-    if first_cut.strategy == ONE_WORKER:  # the verdict's doubt names any other
-        return Scaling(ScalingKind.UNKNOWN, stop=_earliest_stop(first_cut))
-    return Scaling(ScalingKind.UNKNOWN)
+    if first_cut.strategy != ONE_WORKER:  # the verdict's doubt names it
+        return Scaling(ScalingKind.UNKNOWN)
+    stop = _earliest_stop(first_cut)
+    if stop.cause is StopCause.STEP_LIMIT:
+        return Scaling(ScalingKind.UNKNOWN, needs_budget=True)
+    return Scaling(ScalingKind.UNKNOWN, stop=stop)
 
 
 def _no_faster(speedup: float, *, is_bound: bool) -> Scaling:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from geartrain.common.number_format import format_workers
 from geartrain.reports.charts import PALETTE, StackedTimeBar, stacked_time_chart
 from geartrain.reports.comparison_figures import step_time_bar
-from geartrain.reports.entries import Entry, format_time_to_target
+from geartrain.reports.entries import Entry, describe_time_to_target, format_time_to_target
 from geartrain.reports.verdict import Verdict
 from geartrain.reports.views import FigureView
 
@@ -19,9 +19,10 @@ def ranking_figure(verdict: Verdict) -> FigureView | None:
     if not verdict.ranking:
         return None
     by_target = verdict.scope.basis == "time to target"
-    entries = list(verdict.ranking)
-    if verdict.one_worker and (not by_target or verdict.one_worker.statistics("time_to_target")):
-        entries.append(verdict.one_worker)
+    entries = list(verdict.ranking[:MAX_RANKING_BARS])
+    alone = verdict.one_worker
+    if alone and (not by_target or alone.statistics("time_to_target")):
+        entries.append(alone)
     if by_target:
         title = f"Time to target with {format_workers(verdict.scope.workers)}"
         caption = "Training time until each strategy reached the target."
@@ -35,14 +36,15 @@ def ranking_figure(verdict: Verdict) -> FigureView | None:
 
     if any(len(entry.runs) > 1 for entry in verdict.ranking):
         caption += " Bars are means over the seeds."
-    if len(bars) > MAX_RANKING_BARS:
-        caption += f" {len(bars) - MAX_RANKING_BARS} more runs are in the table."
+    if len(verdict.ranking) > MAX_RANKING_BARS:
+        caption += f" {len(verdict.ranking) - MAX_RANKING_BARS} more runs are in the table."
+    if alone and alone is not entries[-1]:
+        caption += f" One worker: {describe_time_to_target(alone.runs)}."
     if verdict.scope.unranked:
         caption += f" Not ranked: {', '.join(verdict.scope.unranked)}."
-    shown = bars[:MAX_RANKING_BARS]
     if by_target:
-        return FigureView(title, caption, stacked_time_chart(shown, {"time to target": PALETTE[0]}))
-    return FigureView(title, caption, stacked_time_chart(shown))
+        return FigureView(title, caption, stacked_time_chart(bars, {"time to target": PALETTE[0]}))
+    return FigureView(title, caption, stacked_time_chart(bars))
 
 
 def _time_to_target_bar(entry: Entry) -> StackedTimeBar:

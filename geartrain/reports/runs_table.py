@@ -65,7 +65,7 @@ def in_verdict_order(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> 
     """Order `runs` by verdict: the ranked ones, then those with the most workers. Other learning rates come last."""
     ordered: list[RunResult] = []
     for verdict in verdicts:
-        others = sorted(verdict.entries, key=lambda entry: (not entry.succeeded, -entry.workers))
+        others = sorted(verdict.trained_entries, key=lambda entry: (not entry.succeeded, -entry.workers))
         for entry in [*verdict.ranking, *others]:
             ordered += entry.runs
     first_appearances = {id(run): run for run in [*ordered, *runs]}

@@ -75,6 +75,7 @@ class ArgumentsSchema(TypedDict, total=False):
     steps: int | None
     seeds: list[int]
     lr_scales: list[FiniteFloat] | None
+    one_worker_budget: FiniteFloat
     target_loss: FiniteFloat | None
     target_metric: FiniteFloat | None
     evaluate_every: int

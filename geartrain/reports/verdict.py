@@ -173,7 +173,9 @@ class ScalingKind(StrEnum):
     EQUAL = auto()
     SLOWER = auto()
     UNKNOWN = auto()
+    FASTER_THAN_UNTUNED = auto()  # a better setting of one worker may yet be as fast
     ONE_WORKER_OUT_OF_MEMORY = auto()
+    DATA_OF_CLIENTS = auto()  # they cannot hand it to one worker
 
 
 @dataclass(frozen=True)
@@ -182,9 +184,12 @@ class Scaling:
 
     Attributes:
         strategy: The best distributed strategy, if it is faster.
-        speedup: One worker's time divided by the best distributed time.
-        is_bound: Whether a run was cut short. `speedup` is then a lower bound if faster, and otherwise an upper bound.
-        stop: The run of one worker, if the answer is unknown because that was cut short.
+        speedup: One worker's time divided by the best distributed time. To a target, that is its time at the best
+            batch size and learning rate that were tried.
+        is_bound: Whether a run or the tuning was cut short. `speedup` is then a lower bound if the kind is `FASTER`,
+            and otherwise an upper bound.
+        stop: The run of one worker, if the answer is open because that was cut short.
+        needs_budget: Whether the answer is open because the tuning of one worker ended early.
     """
 
     kind: ScalingKind
@@ -192,6 +197,7 @@ class Scaling:
     speedup: float | None = None
     is_bound: bool = False
     stop: Stop | None = None
+    needs_budget: bool = False
 
 
 class CaveatKind(StrEnum):
@@ -260,13 +266,13 @@ class Verdict:
         faster_with_fewer_workers: A strategy that beats the leader with fewer workers than were ranked.
         speedup: How many times as fast as one worker the best distributed strategy is. None if one worker did not run
             or does not fit in memory, or if the runs give only a bound.
-        scaling: The comparison with one worker. If the data belongs to clients, it is set only if they are faster.
+        scaling: The comparison with one worker. By step time, clients get it only if they are faster.
         warnings: What a reader must know before acting on the answer.
         out_of_memory: The simulated runs that would not fit in memory.
         ranking: The runs of each strategy in `scope.ranked`, at its best learning rate and batch size.
         entries: The same for all strategies and numbers of workers, in the order in which they ran.
-        one_worker: One worker alone, extrapolated or trained. None if it did not run, does not fit or is among the
-            `entries`.
+        one_worker: One worker alone: with a target, trained at its best setting, and otherwise only timed. None if it
+            did not run, does not fit or is among the `entries`.
     """
 
     outcome: Outcome
@@ -290,9 +296,16 @@ class Verdict:
     @property
     def beats_one_worker(self) -> bool | None:
         """Whether the best distributed strategy is clearly faster than one worker. None if the runs cannot tell."""
-        if self.scaling is None or self.scaling.speedup is None:
+        if self.scaling is None or self.scaling.speedup is None or self.scaling.kind is ScalingKind.FASTER_THAN_UNTUNED:
             return None
         return self.scaling.kind is ScalingKind.FASTER
+
+    @property
+    def trained_entries(self) -> tuple[Entry, ...]:
+        """The `entries`, followed by `one_worker` if it was trained. Figures draw these."""
+        if self.one_worker is None or not self.one_worker.runs[0].setup.has_target:
+            return self.entries
+        return (*self.entries, self.one_worker)
 
     def as_json(self) -> dict[str, Any]:
         """Return the verdict as plain values, without the runs."""

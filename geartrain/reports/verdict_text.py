@@ -73,7 +73,8 @@ def _main_sentences(verdict: Verdict) -> list[str]:
 
     sentences = [_describe_ranking(verdict) + suffix]
     if verdict.scaling is not None:
-        scaling = _describe_scaling(verdict.scaling, scope)
+        has_target = scope.basis == "time to target" or verdict.missed_target is not None
+        scaling = _describe_scaling(verdict.scaling, scope, has_target)
         if verdict.beats_one_worker is False:
             sentences.insert(0, f"{scaling} ({scope.title})" if scope.title else scaling)
         else:
@@ -225,19 +226,26 @@ def _describe_missed_target(missed: MissedTarget) -> str:
     return f"No strategy reaches the target in every run; {advice}, or ease the target"
 
 
-def _describe_scaling(scaling: Scaling, scope: Scope) -> str:
+def _describe_scaling(scaling: Scaling, scope: Scope, has_target: bool) -> str:
     if scaling.kind is ScalingKind.ONE_WORKER_OUT_OF_MEMORY:
         return "One worker alone would run out of memory"
+    if scaling.kind is ScalingKind.DATA_OF_CLIENTS:
+        return "There is no speedup over one worker, because the data belongs to the clients"
+    reason = ""
+    if scaling.stop is not None:
+        reason = f": {_describe_stop(scaling.stop, _MAY_BE_FASTER)}"
+    elif scaling.needs_budget:
+        reason = f": tuning one worker ended early; raise {Option('one_worker_budget')}"
     if scaling.speedup is None:
-        text = f"It is not known whether {scope.workers} workers are faster than one"
-        if scaling.stop is not None:
-            text += f": {_describe_stop(scaling.stop, _MAY_BE_FASTER)}"
-        return text
+        return f"It is not known whether {scope.workers} workers are faster than one{reason}"
+    if scaling.kind is ScalingKind.FASTER_THAN_UNTUNED:
+        return f"{scaling.strategy} is at most {format_number(scaling.speedup, 2)} times as fast as one worker{reason}"
 
     bound = "at least " if scaling.is_bound else ""
-    as_fast = "as fast per step" if scope.basis == "step time" else "as fast"
+    as_fast = "as fast" if has_target else "as fast per step"
     if scaling.kind is ScalingKind.FASTER:
-        return f"{scaling.strategy} is {bound}{format_number(scaling.speedup, 2)} times {as_fast} as one worker"
+        baseline = "one worker at its best batch size" if has_target else "one worker"
+        return f"{scaling.strategy} is {bound}{format_number(scaling.speedup, 2)} times {as_fast} as {baseline}"
     ratio = "about" if scaling.kind is ScalingKind.EQUAL else f"{format_number(1 / scaling.speedup, 2)} times"
     return f"{scope.workers} workers are no faster than one, which is {bound}{ratio} {as_fast}"
 

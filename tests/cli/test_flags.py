@@ -57,6 +57,7 @@ FLAGS = {
         "--log-every",
         "--log-to",
         "--lr-scales",
+        "--one-worker-budget",
         "--out",
         "--overwrite",
         "--plot",

@@ -126,6 +126,14 @@ def compare(
         str | None,
         typer.Option(metavar="LIST", help="Try these multiples of the learning rate; report each strategy's best."),
     ] = None,
+    one_worker_budget: Annotated[
+        float,
+        typer.Option(
+            metavar="X",
+            help="With a target, spend up to X times the cost of the other runs on tuning one worker; 0: skip it, and "
+            "report no speedup.",
+        ),
+    ] = 1,
     plot: Annotated[
         Path | None,
         typer.Option(
@@ -227,6 +235,7 @@ def compare(
         "steps": steps,
         "seeds": seeds,
         "lr_scales": lr_scales,
+        "one_worker_budget": one_worker_budget,
         "target_loss": target_loss,
         "target_metric": target_metric,
         "evaluate_every": evaluate_every,

@@ -54,7 +54,8 @@ def check_strategies(
             specialized task.
         workers: Number of workers.
         batch: Global batch size. Default: 8 per worker.
-        steps: Steps per run. Runs of periodic strategies are extended to two periods.
+        steps: Steps per run. Every strategy also runs through its warm-up and two periods. If that takes more than
+            2,500 steps and more than `steps`, its check fails.
         seed: Seed of the weights and the data.
         cluster: The simulated cluster, which matters to strategies that follow its topology.
         progress: See `geartrain.compare`.

@@ -47,10 +47,10 @@ from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.trainer.loop.trainer import Trainer
 
 BATCH_PER_WORKER = 8
-MAX_CHECKED_PERIOD_STEPS = 32
-"""Longest synchronization period, in steps, for which the checks lengthen their runs to two full periods.
+MAX_EXTENDED_STEPS = 2500
+"""The checks lengthen their runs to a strategy's warm-up and two periods, up to this many steps.
 
-A longer period is covered only if it does not exceed the requested number of steps.
+A strategy that needs more fails, unless the user asks for those steps.
 """
 
 _MIN_COMMUNICATION_STEPS = 6  # time for delayed and asynchronous updates to arrive
@@ -91,15 +91,39 @@ class ConformanceSuite:
     tolerance: float | None = None
     is_preflight: bool = False
     _reference_runs: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
+    _longest_runs: dict[str, int] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
         """Run all checks on `strategy` and yield their outcomes, reporting exceptions as failed checks.
 
-        Stops early if the strategy does not support the task.
+        Stops early if the strategy does not support the task. No strategy passes before all workers have trained
+        through its warm-up and two periods.
         """
+        needed_steps = _steps_of_two_periods(strategy)
+        if needed_steps > max(MAX_EXTENDED_STEPS, self.steps):
+            message = (
+                f"not checked, because its warm-up and two periods take {needed_steps} steps\n"
+                f"  Shorten them, or give {Option('steps', needed_steps)}."
+            )
+            yield CheckOutcome("failed", message, strategy=str(strategy), check="periods")
+            return
+        has_problem = False
+        for outcome in self._run_checks(strategy):
+            has_problem |= outcome.status not in ("passed", "skipped")
+            yield outcome
+        # Each check that runs so long may have been skipped.
+        if not has_problem and self._longest_runs.get(str(strategy), 0) < needed_steps:
+            outcome = _run_check_catching_errors(partial(self._check_trains, strategy, needed_steps))
+            yield replace(outcome, strategy=str(strategy), check="periods")
+
+    def _run_checks(self, strategy: Strategy) -> Iterator[CheckOutcome]:
+        # An exact strategy must equal a plain loop in every step of its period.
+        longer = self
+        if strategy.effect == "exact" and strategy.steps_per_period > 1:
+            longer = replace(self, steps=max(self.steps, _steps_of_two_periods(strategy)))
         checks: list[tuple[str, Callable[[], CheckOutcome]]] = [
             *self._checks_of_user_parts(strategy),
-            ("single_process", partial(self.check_matches_single_process, strategy)),
+            ("single_process", partial(longer.check_matches_single_process, strategy)),
             ("resume", partial(self.check_resume, strategy)),
             ("bytes", partial(self.check_predicted_traffic, strategy)),
         ]
@@ -115,6 +139,10 @@ class ConformanceSuite:
             yield outcome
             if outcome.status == "rejected":
                 return
+
+    def _check_trains(self, strategy: Strategy, steps: int) -> CheckOutcome:
+        self._train(WeightCaptureTask(self.task), strategy, self.workers, steps)
+        return CheckOutcome("passed", f"it trains for {steps} steps")
 
     def _checks_of_user_parts(self, strategy: Strategy) -> Iterator[tuple[str, Callable[[], CheckOutcome]]]:
         if not isinstance(strategy, ExchangeOptions):
@@ -177,14 +205,12 @@ class ConformanceSuite:
         shards = strategy.data_shard(0, self.workers)[1]
         if shards == 1 or self.task.kind:
             return CheckOutcome("skipped", "the workers do not draw separate samples")
-        if not self._runs_full_sync_period(strategy):
-            return CheckOutcome("skipped", _long_sync_period_hint(strategy))
         tasks = [WeightCaptureTask(self.task), WeightCaptureTask(self.task).with_other_shards_reshuffled()]
         with fork_rng(self.seed):
             first_batches = [task.batches(1, shards, self.batch, self.seed).take().tensors() for task in tasks]
         if not tensor_lists_differ(first_batches):
             return CheckOutcome("skipped", "the task's data does not depend on the seed")
-        steps = max(self.steps, _MIN_COMMUNICATION_STEPS, 2 * strategy.steps_per_period)
+        steps = max(self.steps, _MIN_COMMUNICATION_STEPS, _steps_of_two_periods(strategy))
         for task in tasks:
             self._train(task, strategy, self.workers, steps)
         if _first_differing_parameter(tasks[0].weights, tasks[1].weights, {}):
@@ -243,8 +269,7 @@ class ConformanceSuite:
         if strategy.on_lost_worker == "ends":
             return CheckOutcome("skipped", "its state cannot be saved")
         # Save inside the second period, when a periodic strategy has state of its own.
-        period = strategy.steps_per_period if self._runs_full_sync_period(strategy) else 0
-        saved_steps = max(self.steps // 2, period + 1)
+        saved_steps = max(self.steps // 2, strategy.steps_per_period + 1)
 
         def difference(steps: int) -> _Mismatch | None:
             uninterrupted = WeightCaptureTask(self.task)
@@ -258,8 +283,6 @@ class ConformanceSuite:
 
         subject = f"resumed at step {saved_steps} against uninterrupted"
         outcome = _find_first_differing_step(subject, difference, self._searched(saved_steps, 2 * saved_steps))
-        if outcome.status == "passed" and not period:
-            return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
         return _add_advice_on_mismatch(
             outcome,
             lambda: (
@@ -318,6 +341,7 @@ class ConformanceSuite:
         steps: int,
         checkpoints: CheckpointConfig | None = None,
     ) -> RunRecord:
+        name = str(strategy)
         placement = self._placement(strategy, workers)
         workload = self._traced_workload if needs_workload(strategy) else None  # tracing is slow
         strategy = resolve_with_costs(strategy, workload, placement, self.batch, task=task)
@@ -340,6 +364,8 @@ class ConformanceSuite:
             raise KeyboardInterrupt
         if not task.weights:
             raise RunError(f"{strategy} stopped early, because its weights became NaN or infinite")
+        if workers == self.workers:
+            self._longest_runs[name] = max(steps, self._longest_runs.get(name, 0))
         return record
 
     def _placement(self, strategy: Strategy, workers: int) -> Placement:
@@ -369,9 +395,6 @@ class ConformanceSuite:
         task = self.task
         return task.compute_loss(task.build_model(self.seed), task.example_batch(self.batch)).items is not None
 
-    def _runs_full_sync_period(self, strategy: Strategy) -> bool:
-        return strategy.steps_per_period <= max(MAX_CHECKED_PERIOD_STEPS, self.steps)
-
     @cached_property
     def _has_batch_norm(self) -> bool:
         return any(is_batch_norm(module) and module.training for module in self.task.build_model(self.seed).modules())
@@ -398,8 +421,6 @@ class ConformanceSuite:
             return "its messages depend on timing"
         if strategy.requirements.data_dependent:
             return "its messages depend on the data, so the cost model gives only their mean"
-        if not self._runs_full_sync_period(strategy):
-            return _long_sync_period_hint(strategy)
         if self.task.sync_batch_norm:
             return "the cost model omits the messages of sync_batch_norm"
         if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
@@ -429,8 +450,8 @@ def _add_advice_on_mismatch(outcome: CheckOutcome, advice: Callable[[], str]) ->
     return replace(outcome, message=f"{outcome.message}\n  {advice()}")
 
 
-def _long_sync_period_hint(strategy: Strategy) -> str:
-    return f"its period is long; shorten it, or give {Option('steps', strategy.steps_per_period)}"
+def _steps_of_two_periods(strategy: Strategy) -> int:
+    return strategy.profiling_steps + 2 * strategy.steps_per_period
 
 
 def _supports_one_worker(strategy: Strategy) -> bool:

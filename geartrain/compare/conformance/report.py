@@ -28,8 +28,8 @@ class CheckOutcome:
         step: The first step with different weights, counted from 0.
         parameter: The first parameter that differs after that step.
         strategy: The strategy with its options.
-        check: "single_process", "equivalence", "communication", "bytes" or "resume"; for a user's parts, "codec",
-            "aggregator" or "outer_optimizer".
+        check: "single_process", "equivalence", "communication", "bytes", "resume" or "periods"; for a user's parts,
+            "codec", "aggregator" or "outer_optimizer".
     """
 
     status: CheckStatus

@@ -8,14 +8,11 @@ from geartrain.common.errors import ConfigurationError, UnitError
 from geartrain.common.options import Option
 from geartrain.common.units import parse_time
 from geartrain.compare.search.candidate import Candidate
+from geartrain.compare.work import WorkModel
 from geartrain.simulator.workload.spec import Workload
 
 DEFAULT_BUDGET = 25
 """In trainings of `ddp` to the target, with the job's batch size or with its best one, whichever is less work."""
-
-# What a simulated step costs one core, roughly, for the built-in tasks.
-_CORE_FLOPS = 40e9
-_WORKER_SECONDS = 0.007
 
 
 class Budget:
@@ -38,16 +35,14 @@ class Budget:
 
     def __init__(self, limit: float | str, workload: Workload | None, num_eval_samples: int = 0) -> None:
         self.max_trainings, self.max_seconds = parse_budget(limit)
-        self._seconds_per_sample = 0.0 if workload is None else workload.model_flop / _CORE_FLOPS
-        self._seconds_per_evaluation = num_eval_samples * self._seconds_per_sample / 3  # only the forward pass
+        self._work_model = WorkModel(workload, num_eval_samples)
         self.spent_work = 0.0
         self.spent_seconds = 0.0
         self.training = math.inf
 
     def work(self, candidate: Candidate, steps: float, num_evaluations: float) -> float:
-        """Return the work of some steps. A small model's grows with the workers, and a large one's with the batch."""
-        step = candidate.workers * _WORKER_SECONDS + candidate.batch * self._seconds_per_sample
-        return steps * step + num_evaluations * self._seconds_per_evaluation
+        """Return the work of some steps of `candidate`."""
+        return self._work_model.work(candidate.workers, candidate.batch, steps, num_evaluations)
 
     def spend(self, work: float, seconds: float) -> None:
         """Count finished work, and the wall-clock time that it took."""

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 ONE_WORKER = "one worker"
-"""The strategy name of the single-worker baseline of a comparison that does not include `single`."""
+"""The strategy name of the single-worker baseline that a comparison adds."""
 
 _MAX_SHOWN_FAULTS = 2
 
@@ -75,6 +75,7 @@ class RunSetup(FieldGroup):
         seed_varies: Whether the comparison repeats this run with other seeds.
         lr_scale: The multiple of the task's learning rate, if one was given or searched.
         batch_varies: Whether the comparison tunes the batch size of this strategy.
+        is_tuned: Whether a search has chosen its batch size and learning rate beforehand.
         effect: What the strategy changes in learning; "exact" if nothing.
         steps_per_period: Steps after which the strategy's communication repeats.
         warmup_steps: Initial steps that are not timed.
@@ -102,6 +103,7 @@ class RunSetup(FieldGroup):
     seed_varies: bool = False
     batch_varies: bool = False
     lr_scale: float | None = None
+    is_tuned: bool = False
     effect: str = "exact"
     steps_per_period: Count = 1
     warmup_steps: Count = 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from geartrain.core.trace.rank_log import RunRecord
 from geartrain.core.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.simulator.cluster import Cluster, ServicePlacement
-from geartrain.simulator.compute.models import ComputeModel, ConstantCompute
+from geartrain.simulator.compute.models import ComputeModel, ConstantCompute, MeasuredCompute
 from geartrain.simulator.compute.op_table import TimingTable
 from geartrain.simulator.emulation_accuracy import describe_emulation_accuracy
 from geartrain.simulator.engine import Engine, RealEngineAdapter
@@ -47,6 +48,10 @@ class EngineFactory(ABC):
     @abstractmethod
     def uses_default_compute(self, cluster: Cluster) -> bool:
         """Return whether operator times on `cluster` are estimated in the default way, as in predictions."""
+
+    def add_batch_size(self, cluster: Cluster, batch: int) -> None:
+        """Prepare for a local batch size that none of the original runs has."""
+        return
 
     def user_notes(self) -> list[str]:
         """Return notes for the user on how the runs so far were executed."""
@@ -165,6 +170,32 @@ class SimulatedEngineFactory(EngineFactory):
             notes += model.report()
         return [*notes, *self._device_notes]
 
+    def add_batch_size(self, cluster: Cluster, batch: int) -> None:
+        """If operators are measured, measure them for this batch size too. The earlier times stay."""
+        from geartrain.simulator.runs.op_timing import measure_op_timing_table
+
+        name = self.compute_model_name(cluster)
+        if name != "measured" or self._task is None or batch in self._batch_sizes:
+            return
+        model = self.compute_model(cluster)
+        if not isinstance(model, MeasuredCompute) or self._compute_by_cluster[cluster.name] is model:
+            return  # the user's own table may be from another machine
+        self._batch_sizes.append(batch)
+        try:
+            added = measure_op_timing_table(self._task, [batch])
+        except Exception:  # the task may reject this batch size, which its run will report
+            return
+        if added.entries.keys() <= model.table.entries.keys():  # it was measured before a resume
+            return
+        description = f"{model.table.description}; also at {batch} samples"
+        table = replace(model.table, description=description, entries={**added.entries, **model.table.entries})
+        self._compute_models[name] = replace(model, table=table)
+        self._save_op_timings(table)
+
+    def _save_op_timings(self, table: TimingTable) -> None:
+        if self._timings_file:
+            write_files_atomically({self._timings_file: checksummed_json(table.to_dict())})
+
     def _measure_op_timings(self) -> TimingTable:
         from geartrain.simulator.runs.op_timing import measure_op_timing_table
 
@@ -172,8 +203,7 @@ class SimulatedEngineFactory(EngineFactory):
         if self._saved_timings:
             return self._saved_timings
         table = measure_op_timing_table(self._task, self._batch_sizes)
-        if self._timings_file:
-            write_files_atomically({self._timings_file: checksummed_json(table.to_dict())})
+        self._save_op_timings(table)
         return table
 
 
