@@ -83,7 +83,6 @@ def compare_strategies() -> gt.Comparison:
         strategies=["parameter_server", "peer_to_peer", "ddp:exchange=ring", "gear"],
         cluster=CLUSTER,
         workers=4,
-        batch=16,  # one worker is fastest with this batch; a larger one would flatter the cluster
         target_metric=0.9,
         seeds=3,
         out=OUT / "compare",

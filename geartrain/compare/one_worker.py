@@ -39,11 +39,14 @@ _SAMPLE_MARGIN = 1.5
 _SEED_RESERVE = 1.5
 _SEED_LIMIT = 3
 
-# The cost of starting and saving a run, for each of its workers.
-_SIMULATED_START_STEPS = 10
+# The cost of starting and saving a run.
+_SIMULATED_START_SECONDS = 0.1
 _REAL_START_SECONDS = 0.5
 
-_MEASURING_STEPS = 50
+_MAX_EXCHANGES_PER_STEP = 3
+"""Further messages of a step add little to the cost of simulating it, and must not inflate the budget."""
+
+_MEASURING_STEPS = 100
 """What it costs to measure the operators for another batch size."""
 
 
@@ -191,16 +194,25 @@ class _Tuning:
         if not can_vary_batch(leader):
             return rates
 
-        # Another batch size tries the same learning rate, and the next one in the direction of the batch.
+        # Another batch size tries the next learning rate in the direction of the batch, and then the same one.
         batches = [setting.batch for setting in self._first_runs]
         smaller = max((batch for batch in batches if batch < best.batch), default=max(1, best.batch // _BATCH_FACTOR))
         larger = min((batch for batch in batches if batch > best.batch), default=best.batch * _BATCH_FACTOR)
         sizes = [_Setting(larger, 2 * best.lr_scale), _Setting(larger, best.lr_scale)]
         if smaller < best.batch:
-            sizes += [_Setting(smaller, best.lr_scale), _Setting(smaller, best.lr_scale / 2)]
+            sizes += [_Setting(smaller, best.lr_scale / 2), _Setting(smaller, best.lr_scale)]
+        sizes = [setting for setting in sizes if self._can_run(setting.batch)]
         if batches.count(best.batch) > 1:  # a search for the learning rate that has begun is finished first
             return rates + sorted(sizes, key=self._expected_time)
         return sorted(rates + sizes, key=self._expected_time)
+
+    def _can_run(self, batch: int) -> bool:
+        """Return False if a trial has shown that the batch does not fit, or that the task rejects it."""
+        for entry in self._first_runs.values():
+            run = entry.runs[0]
+            if entry.batch == batch and (run.memory.shortage or (run.error and not run.diverged)):
+                return False
+        return True
 
     def _expected_time(self, setting: _Setting) -> float:
         """Return the time to the target up to a factor, if the steps fall with the square root of the batch size."""
@@ -306,21 +318,24 @@ class _Tuning:
         setup = run.setup
         num_evaluations = len(run.quality.evaluations)
         if not self._is_simulated:
-            return self._real_cost(setup.workers, run.steps * (run.timing.step_time or 0.0), num_evaluations)
-        exchanges = 0.0 if setup.workers == 1 else 1 / setup.steps_per_period
-        steps = run.steps + _SIMULATED_START_STEPS
-        return self._work_model.work(setup.workers, setup.batch, steps, num_evaluations, exchanges)
+            return self._real_cost(run.steps * (run.timing.step_time or 0.0), num_evaluations)
+        messages_of_all_reduce = max(1, 2 * (setup.workers - 1))
+        exchanges = min(run.traffic.messages / messages_of_all_reduce, _MAX_EXCHANGES_PER_STEP)
+        work = self._work_model.work(setup.workers, setup.batch, run.steps, num_evaluations, exchanges)
+        return _SIMULATED_START_SECONDS + work
 
     def _cost(self, batch: int, steps: float) -> float:
         num_evaluations = steps / (self._grid.options.evaluate_every or FIRST_EVAL_INTERVAL)
         if not self._is_simulated:
-            return self._real_cost(1, steps * self._step_time(batch), num_evaluations)
-        return self._work_model.work(1, batch, steps + _SIMULATED_START_STEPS, num_evaluations, exchanges_per_step=0.0)
+            return self._real_cost(steps * self._step_time(batch), num_evaluations)
+        return _SIMULATED_START_SECONDS + self._work_model.work(
+            1, batch, steps, num_evaluations, exchanges_per_step=0.0
+        )
 
-    def _real_cost(self, workers: int, training_time: float, num_evaluations: float) -> float:
+    def _real_cost(self, training_time: float, num_evaluations: float) -> float:
         largest = max(self._step_times)
         evaluation_time = self._num_eval_samples * self._step_times[largest] / largest / 3  # only the forward pass
-        return workers * _REAL_START_SECONDS + training_time + num_evaluations * evaluation_time
+        return _REAL_START_SECONDS + training_time + num_evaluations * evaluation_time
 
     def _cost_of_other_seeds(self, trial: Entry) -> float:
         num_runs = max(len(entry.runs) for entry in self._entries if _setting_of(entry) == _setting_of(trial))

@@ -25,7 +25,10 @@ class WorkModel:
     def work(
         self, workers: int, batch: int, steps: float, num_evaluations: float, exchanges_per_step: float = 1.0
     ) -> float:
-        """Return the work of some steps. A small model's grows with the workers, and a large one's with the batch."""
+        """Return the work of some steps. A small model's grows with the workers, and a large one's with the batch.
+
+        `exchanges_per_step` is the communication of a step, in all-reduces.
+        """
         worker_seconds = _WORKER_SECONDS * (1 - _EXCHANGE_SHARE * (1 - exchanges_per_step))
         step = workers * worker_seconds + batch * self._seconds_per_sample
         return steps * step + num_evaluations * self._seconds_per_evaluation

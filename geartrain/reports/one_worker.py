@@ -9,12 +9,25 @@ from geartrain.reports.entries import Entry, best_entry, lr_scale_at_edge
 from geartrain.reports.equal_time import cut_short_before, time_tolerance
 
 _LUCK_OF_ONE_SEED = 1.25
-"""A trial that was not repeated leaves the best setting open if it was this many times as fast. A heuristic."""
+"""Up to this factor, the first seed's time to the target may stand for the mean over all seeds. A heuristic."""
 
 
 def on_first_seed(trials: Sequence[Entry]) -> list[Entry]:
-    """Return each trial with only the run that all of them have."""
-    return [Entry(trial.runs[:1]) for trial in trials]
+    """Return each trial with only the run that all of them have, which is what they are ranked by.
+
+    The best learning rate of one seed is often barely stable. If the other seeds have shown that, their result counts.
+    """
+    entries = []
+    for trial in trials:
+        run = trial.runs[0]
+        mean = trial.statistics("time_to_target")
+        if run.timing.time_to_target is not None and not any(other.interrupted for other in trial.runs):
+            if mean is None and len(trial.runs) > 1:
+                run = run.replace(error="another seed has missed the target", diverged=True)
+            elif mean is not None and mean.mean > _LUCK_OF_ONE_SEED * run.timing.time_to_target:
+                run = run.with_timing(time_to_target=mean.mean)
+        entries.append(Entry((run,)))
+    return entries
 
 
 def can_vary_batch(trial: Entry) -> bool:

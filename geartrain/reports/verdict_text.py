@@ -235,7 +235,7 @@ def _describe_scaling(scaling: Scaling, scope: Scope, has_target: bool) -> str:
     if scaling.stop is not None:
         reason = f": {_describe_stop(scaling.stop, _MAY_BE_FASTER)}"
     elif scaling.needs_budget:
-        reason = f": tuning one worker ended early; raise {Option('one_worker_budget')}"
+        reason = f", whose batch size and learning rate are not fully tuned; raise {Option('one_worker_budget')}"
     if scaling.speedup is None:
         return f"It is not known whether {scope.workers} workers are faster than one{reason}"
     if scaling.kind is ScalingKind.FASTER_THAN_UNTUNED:

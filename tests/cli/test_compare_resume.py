@@ -19,7 +19,7 @@ from tests.printed_text import unwrapped
 
 GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--batch", "64", "--steps", "50"]
 GRID += ["--strategies", "ddp,parameter_server:servers=2,peer_to_peer"]
-GRID += ["--checkpoint-every", "5", "--target-loss", "2.25", "--json"]
+GRID += ["--checkpoint-every", "5", "--target-loss", "2.25", "--one-worker-budget", "0", "--json"]
 
 
 def run_cli_json(capsys, *args, code=0):
@@ -175,6 +175,7 @@ def test_user_task_runs_on_real_engine(capsys, workdir):
         "12",
         "--json",
     ]
+    flags += ["--one-worker-budget", "0"]
     real = run_cli_json(capsys, *flags, "--engine", "real", "--target-metric", "0.05", "--evaluate-every", "3")[0]
     assert real["steps"] == 4 and real["time_to_target"] > 0 and real["metric"] > 0.05
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from geartrain.reports.loader import read_runs
+from geartrain.reports.ranking import rank_runs
 from tests.job_server import require_nats_server
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -34,6 +35,9 @@ def test_demo_trains_predicts_compares_and_survives_a_killed_node(workdir, monke
     compared = read_runs([out / "compare"])
     reached_target = {run.setup.strategy for run in compared if not run.error and run.quality.metric >= 0.9}
     assert reached_target >= {"parameter_server", "peer_to_peer", "ddp:exchange=ring", "gear"}
+    # Gear's last layers step on 16 samples. One worker with a small batch is about as fast.
+    (verdict,) = rank_runs(compared)
+    assert verdict.one_worker.batch < 128 and verdict.scaling.speedup < 1.5
 
     (elastic,) = read_runs([out / "elastic"])
     assert [event["kind"] for event in elastic.nodes.job_events if event["step"] > 0] == ["joined", "failed"]

@@ -5,7 +5,6 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, OneCycleLR, SequentialLR, StepLR
 
 import geartrain as gt
@@ -53,7 +52,7 @@ def race(needs, *, interrupt_at=None, **values):
 
 def test_cheap_steps_continue_and_win():
     (verdict,) = race({EXACT: 10, CHEAP: 20}, seeds=(0, 1)).verdicts
-    assert (verdict.winner, verdict.beats_one_worker, verdict.speedup) == (str(CHEAP), True, pytest.approx(2))
+    assert (verdict.winner, verdict.leader.time_to_target.mean) == (str(CHEAP), 20)
 
 
 def test_cheap_steps_stop_when_they_have_lost():
@@ -91,27 +90,13 @@ def test_run_that_a_bound_cuts_short_leaves_the_verdict_open(needs, schedule_ste
 
 
 def test_run_that_was_cut_short_after_one_workers_time_cannot_make_workers_faster():
-    (verdict,) = race({EXACT: 10}, schedule_steps=50).verdicts
+    (verdict,) = race({EXACT: 10, ALONE: 10}, schedule_steps=50, one_worker_budget=1).verdicts
     assert (verdict.outcome, verdict.beats_one_worker, verdict.speedup) == ("not checked", False, None)
 
 
 def test_steps_after_the_end_of_the_schedule_do_not_count():
     (verdict,) = race({EXACT: 1}, schedule_steps=3).verdicts
     assert verdict.scope.cut_short == (str(CHEAP),)
-
-
-@pytest.mark.parametrize(
-    ("steps_alone", "speedup", "beats_one_worker"), [(2, 0.2, False), (10, 1.0, False), (99, None, True)]
-)
-def test_one_worker_is_trained_if_no_exact_strategy_reaches_the_target(
-    steps_alone, speedup, beats_one_worker, tmp_path
-):
-    comparison = race({CHEAP: 40, ALONE: steps_alone}, out=tmp_path)
-    (verdict,) = comparison.verdicts
-    assert (verdict.speedup, verdict.beats_one_worker) == (pytest.approx(speedup), beats_one_worker)
-    assert (len(comparison.results), len(comparison.one_worker_results)) == (2, 1)
-    assert rank_runs(read_runs([tmp_path])) == comparison.verdicts
-    assert "extrapolated" not in repr(comparison) and gt.write_report(tmp_path)
 
 
 def test_learning_rates_that_have_lost_stop_early():
@@ -131,7 +116,7 @@ def outcome(comparison):
 @pytest.mark.slow
 def test_results_do_not_depend_on_an_interruption_or_on_jobs(tmp_path):
     needs = {CHEAP: lambda trainer: round(30 / min(trainer.task.lr_scale, 2)), ALONE: 3}
-    options = {"lr_scales": (0.5, 1), "arguments": {"lr_scales": [0.5, 1]}}
+    options = {"lr_scales": (0.5, 1), "arguments": {"lr_scales": [0.5, 1]}, "one_worker_budget": 1}
     whole = race(needs, **options)
     assert outcome(race(needs, processes=2, **options)) == outcome(whole)
     for call in range(2, len(whole.grid.engines.engine.calls) + 1):
@@ -146,7 +131,7 @@ def test_results_do_not_depend_on_an_interruption_or_on_jobs(tmp_path):
 
 def test_interrupted_extension_gives_no_verdict_and_resumes(tmp_path):
     needs = {EXACT: 10, CHEAP: 20}
-    (verdict,) = race(needs, interrupt_at=4, out=tmp_path).verdicts
+    (verdict,) = race(needs, interrupt_at=4, out=tmp_path, one_worker_budget=1).verdicts
     assert (verdict.beats_one_worker, verdict.scope.cut_short) == (None, (str(CHEAP),))
     assert outcome(race(needs, out=tmp_path, resume=True)) == outcome(race(needs))
 
@@ -193,33 +178,27 @@ def test_extended_run_is_trained_once_for_all_networks():
 
 
 @pytest.mark.extended
-def test_each_strategy_and_one_worker_are_shown_at_their_best_batch(tmp_path):
+def test_each_strategy_is_shown_at_its_best_batch(tmp_path):
     options = {"steps": 60, "batch": [4, 64], "out": tmp_path, **SLOW}
     comparison = compare("ddp", **options)
     (verdict,) = comparison.verdicts
-    for entry, strategy, workers in [(verdict.ranking[0], "ddp", 2), (verdict.one_worker, "single", 1)]:
-        times = {}
-        for batch in options["batch"]:
-            (run,) = compare(strategy, workers=workers, batch=batch, steps=60, **SLOW).results
-            times[batch] = run.timing.time_to_target
-        assert entry.batch == min(times, key=times.get)
-        assert entry.least_time_to_target == pytest.approx(times[entry.batch])
+    times = {}
+    for batch in options["batch"]:
+        (run,) = compare("ddp", batch=batch, steps=60, **SLOW).results
+        times[batch] = run.timing.time_to_target
+    (entry,) = verdict.ranking
+    assert entry.batch == min(times, key=times.get)
+    assert entry.least_time_to_target == pytest.approx(times[entry.batch])
     assert [row["batch"] for row in comparison.records() if row["selected"]] == [verdict.ranking[0].batch]
     assert rank_runs(read_runs([tmp_path])) == comparison.verdicts
     resumed = compare("ddp", resume=True, **options)
-    assert all(run.from_cache for run in [*resumed.results, *resumed.one_worker_results])
+    assert all(run.from_cache for run in resumed.results)
 
 
 @pytest.mark.parametrize("batch", [[8, 16], []])
 def test_batch_sizes_without_a_target_are_refused(batch):
     with pytest.raises(ConfigurationError, match="batch"):
         compare("ddp", batch=batch)
-
-
-def test_one_worker_is_trained_if_the_model_has_batch_norm():
-    task = make_task(model=lambda: nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 3)))
-    (alone,) = compare("ddp", task, steps=40, **SLOW).one_worker_results
-    assert alone.timing.time_to_target is not None
 
 
 def test_explicit_runs_keep_their_own_batch_and_learning_rate():

@@ -59,5 +59,6 @@ def test_saved_results_rank_like_live_ones(strategies, workers, repetitions, tar
 
     with tempfile.TemporaryDirectory() as folder:
         setup = {"strategies": strategies, "workers": workers, "target_metric": target, **repetitions}
+        setup["one_worker_budget"] = data.draw(st.sampled_from([0, 1]))
         live = run_grid(grid(engine=FakeEngine(decide_fate), out=Path(folder), **setup), RecordingProgress())
         assert rank_runs(read_runs([Path(folder)])) == live.verdicts

@@ -40,7 +40,7 @@ def make_task(lr=0.1, held_out=True, **changes):
 
 
 def compare(strategies, task=None, **options):
-    options = {"cluster": "ethernet-1g", "workers": 2, "batch": 32, "jobs": 1, **options}
+    options = {"cluster": "ethernet-1g", "workers": 2, "batch": 32, "jobs": 1, "one_worker_budget": 0, **options}
     return gt.compare(task=task or make_task(), strategies=strategies, **options)
 
 
@@ -296,7 +296,7 @@ def test_a_metric_that_starts_at_zero_gets_a_warning_if_one_batch_is_refused():
         metrics=metrics,
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
     )
-    comparison = gt.compare(task=task, strategies=["ddp"], cluster="ethernet-1g", workers=2, steps=2, target_metric=0.9)
+    comparison = compare("ddp", task, batch=None, steps=2, target_metric=0.9)
     assert len(comparison.results[0].warnings) == 1
 
 

@@ -1,5 +1,6 @@
 """Tests that `check` accepts correct tasks and strategies, and locates planted mistakes."""
 
+import itertools
 import json
 from dataclasses import dataclass, replace
 
@@ -87,6 +88,49 @@ class IsolatedClaims(Claims):
 def test_workers_that_train_alone_are_found():
     report = gt.check_strategies(make_task(), strategies=[Isolated(), "local_sgd:period=2"], steps=2)
     assert [o.status for o in report.outcomes if o.check == "communication"] == ["differs", "passed"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RarelyBroken(Strategy):
+    """Raises at the end of its second period, after a warm-up."""
+
+    name = "rarely_broken"
+    paper = gt.DDP.paper
+    effect = "local"
+
+    period: int = 40
+    warmup: int = 0
+
+    @property
+    def steps_per_period(self):
+        return self.period
+
+    @property
+    def profiling_steps(self):
+        return self.warmup
+
+    def attach(self, ctx, loop):
+        steps = itertools.count(1)
+
+        def after_step():
+            assert next(steps) < self.warmup + 2 * self.period
+
+        hooks = StepHooks()
+        hooks.after_step = after_step
+        return hooks
+
+
+@pytest.mark.parametrize(
+    ("strategy", "workers"),
+    [
+        (RarelyBroken(), 2),
+        (RarelyBroken(period=2, warmup=20), 1),  # the check of communication is skipped
+        (RarelyBroken(period=10**6), 2),
+    ],
+    ids=str,
+)
+def test_no_strategy_passes_before_two_periods(strategy, workers):
+    assert gt.check_strategies(make_task(), strategies=strategy, workers=workers).status == "failed"
 
 
 @pytest.mark.extended

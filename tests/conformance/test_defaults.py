@@ -32,6 +32,7 @@ def test_defaults_learn_a_built_in_task(name, workers):
         batch=batch,
         steps=MAX_STEPS,
         target_metric=target,
+        one_worker_budget=0,
         jobs=1,
         progress=False,
     )

@@ -194,7 +194,8 @@ _RUN_FILES = (
 @cache
 def _comparison_files():
     """Return the files of a finished comparison by name, with a fault added to its run."""
-    command = "compare --task digits --strategies ddp --workers 2 --steps 11 --target-loss 2.29 --jobs 1 --out"
+    command = "compare --task digits --strategies ddp --workers 2 --steps 11 --target-loss 2.29 --jobs 1"
+    command += " --one-worker-budget 0 --out"
     with tempfile.TemporaryDirectory() as folder:
         code, output = call([*command.split(), folder])
         assert code == 0, output

@@ -38,6 +38,7 @@ TIED = with_fields(FAST, strategy="ring", step_time=0.0102)
 FAILED = with_fields(FAST, strategy="broken", step_time=0.001, error="rank 1 was killed")
 LOSSY = FAST.with_setup(strategy="top_k", effect="lossy")
 SINGLE = with_fields(FAST, strategy="single", workers=1, step_time=0.005)
+TUNED_SINGLE = SINGLE.with_setup(is_tuned=True)
 LOCAL = FAST.with_setup(config={"compute": "measured"})
 UNSYNCHRONIZED = with_fields(FAST, strategy="diloco", step_time=0.002, steps_per_period=50, effect="local steps")
 
@@ -247,10 +248,12 @@ def alone_in(seconds, runs, fits=True):
         (alone_in(0.0102, [FAST]), 1.02, False),
         (alone_in(0.005, [FAST], fits=False), None, None),
         ([SLOW, FAST], None, None),
-        # One worker needs the 100 steps of the exact strategy, and not the 200 of the winner.
-        (alone_in(0.015, [*reaching(LOSSY, 2), *reaching(SLOW, 3)]), 0.75, False),
-        # A trained run replaces the estimate.
-        (alone_in(0.005, [*reaching(FAST, 1), *reaching(SINGLE, 2)]), 2, True),
+        # Its step time does not tell when one worker reaches a target.
+        (alone_in(0.015, [*reaching(LOSSY, 2), *reaching(SLOW, 3)]), None, None),
+        # An untuned worker can show only that the others are no faster.
+        ([*reaching(FAST, 1), *reaching(SINGLE, 2)], None, None),
+        ([*reaching(FAST, 2), *reaching(SINGLE, 1)], 0.5, False),
+        ([*reaching(FAST, 1), *reaching(TUNED_SINGLE, 2)], 2, True),
     ],
 )
 def test_whether_distributing_beats_one_worker(runs, speedup, beats_one_worker):
@@ -382,16 +385,13 @@ def test_no_claim_rests_on_a_run_that_was_cut_short(baseline, outcome, beats_one
 
 
 @pytest.mark.parametrize(("seconds", "beats_one_worker"), [(1, None), (9, True)])
-def test_one_worker_that_was_cut_short_is_not_extrapolated(seconds, beats_one_worker):
-    verdict = verdict_of(*alone_in(0.005, reaching(FAST, 4, 4)), *stopped(SINGLE, seconds))
+def test_one_worker_that_was_cut_short_gives_at_most_a_bound(seconds, beats_one_worker):
+    verdict = verdict_of(*alone_in(0.005, reaching(FAST, 4, 4)), *stopped(TUNED_SINGLE, seconds))
     assert (verdict.beats_one_worker, verdict.speedup, verdict.one_worker) == (beats_one_worker, None, None)
 
 
-@pytest.mark.parametrize(("seconds_alone", "beats_one_worker"), [(2, None), (9, True)])
-def test_clients_are_told_only_that_workers_are_faster(seconds_alone, beats_one_worker):
-    runs = [*reaching(SINGLE, seconds_alone, seconds_alone), *reaching(FAST, 4, 4)]
-    assert verdict_of(*(run.with_setup(has_clients=True) for run in runs)).beats_one_worker is beats_one_worker
-
-
-def test_steps_of_an_inexact_strategy_tell_nothing_about_one_worker():
-    assert verdict_of(*alone_in(0.005, reaching(LOSSY, 4, 4))).beats_one_worker is None
+@pytest.mark.parametrize("seconds_alone", [2, 9])
+def test_clients_get_no_speedup_to_a_target(seconds_alone):
+    runs = [*reaching(TUNED_SINGLE, seconds_alone, seconds_alone), *reaching(FAST, 4, 4)]
+    verdict = verdict_of(*(run.with_setup(has_clients=True) for run in runs))
+    assert (verdict.beats_one_worker, verdict.speedup) == (None, None)

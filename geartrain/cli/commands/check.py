@@ -28,7 +28,9 @@ def check(
         int | None, typer.Option(metavar="N", help="Number of workers; servers are extra. (default: 2)")
     ] = None,
     batch: BatchFlag = None,
-    steps: Annotated[int | None, typer.Option(metavar="N", help="Steps per run. (default: 6)")] = None,
+    steps: Annotated[
+        int | None, typer.Option(metavar="N", help="Steps per run; periodic strategies get two periods. (default: 6)")
+    ] = None,
     timeout: TimeoutFlag = None,
     seed: SeedFlag = 0,
     cluster: Annotated[

@@ -204,6 +204,7 @@ def test_times_equal_those_of_compare(method, network, runs, monkeypatch):
         lr_scales=[2],
         seeds=SEEDS[:1],
         target_metric=DIGITS.target,
+        one_worker_budget=0,
         steps=DIGITS.max_steps,
         jobs=1,
     )

@@ -95,7 +95,12 @@ def test_replicas_are_reported_where_they_differ(engine):
 def test_workers_end_together_if_the_last_step_meets_the_target():
     options = {"cluster": "ethernet-100m", "workers": 2, "batch": 64, "jobs": 1}
     comparison = gt.compare(
-        task=drifting_task(), strategies="local_sgd:period=10", steps=10, target_metric=1, **options
+        task=drifting_task(),
+        strategies="local_sgd:period=10",
+        steps=10,
+        target_metric=1,
+        one_worker_budget=0,
+        **options,
     )
     assert [(result.error, result.quality.steps_to_target) for result in comparison.results] == [(None, 10)]
 

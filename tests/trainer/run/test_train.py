@@ -194,7 +194,13 @@ def test_compare_keeps_the_model_that_met_the_target(tmp_path):
     task = make_task(metrics=is_expected)
     options = {"workers": 2, "batch": 8, "steps": 9, "cluster": "ethernet-10g", "jobs": 1, "evaluate_every": 2}
     comparison = gt.compare(
-        task=task, strategies=["ddp", "fsdp"], target_metric=1, out=tmp_path, keep_models=True, **options
+        task=task,
+        strategies=["ddp", "fsdp"],
+        target_metric=1,
+        one_worker_budget=0,
+        out=tmp_path,
+        keep_models=True,
+        **options,
     )
     for result in comparison.results:
         assert result.steps > 2 and result.quality.metric == 1
