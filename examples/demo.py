@@ -84,7 +84,8 @@ def compare_strategies() -> gt.Comparison:
         cluster=CLUSTER,
         workers=4,
         target_metric=0.9,
-        seeds=3,
+        seeds=2,
+        one_worker_budget=0.5,  # enough to find that one worker needs a much smaller batch
         out=OUT / "compare",
         overwrite=True,
     )

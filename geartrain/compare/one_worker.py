@@ -182,7 +182,7 @@ class _Tuning:
                 continue
             cost = self._cost(setting.batch, trial.steps)
             # Whichever of the two wins must still be repeated with the other seeds.
-            reserve = max((len(self._grid.seeds) - 1) * cost, self._cost_of_other_seeds(leader))
+            reserve = max((len(self._grid.seeds) - 1) * cost, self._reserve_for_other_seeds(leader))
             if cost + reserve <= self._remaining:
                 return trial
         return None
@@ -230,7 +230,8 @@ class _Tuning:
         if not faster:
             return []
         best = best_entry(faster)
-        if repeated and self._cost_of_other_seeds(best) > self._remaining:
+        cost = (len(self._grid.seeds) - 1) * self._cost(best.batch, best.runs[0].steps)
+        if repeated and cost > self._remaining:
             return []
         trial = self._trial(_setting_of(best), _SEED_LIMIT * best.runs[0].steps)
         return [replace(trial, seed=seed) for seed in self._grid.seeds[1:]]
@@ -337,7 +338,7 @@ class _Tuning:
         evaluation_time = self._num_eval_samples * self._step_times[largest] / largest / 3  # only the forward pass
         return _REAL_START_SECONDS + training_time + num_evaluations * evaluation_time
 
-    def _cost_of_other_seeds(self, trial: Entry) -> float:
+    def _reserve_for_other_seeds(self, trial: Entry) -> float:
         num_runs = max(len(entry.runs) for entry in self._entries if _setting_of(entry) == _setting_of(trial))
         return (len(self._grid.seeds) - num_runs) * self._cost(trial.batch, _SEED_RESERVE * trial.runs[0].steps)
 

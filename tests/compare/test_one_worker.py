@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
+import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import geartrain as gt
@@ -17,6 +18,7 @@ from geartrain.reports.verdict import ScalingKind
 from geartrain.trainer.loop.early_stopping import ReachedTarget
 from tests.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, fake_record, grid
 from tests.compare.test_targets import compare, make_task
+from tests.conformance.cases import SPECIALIZED_TASKS
 
 CLUSTER_STEPS = 40
 
@@ -114,6 +116,7 @@ def test_interrupted_tuning_claims_nothing_and_resumes(call, tmp_path):
     assert race(out=tmp_path, resume=True).verdicts == race().verdicts
 
 
+@pytest.mark.extended
 def test_learning_rate_that_only_one_seed_survives_is_not_the_baseline():
     def needs(batch, lr_scale, seed):
         return 10**6 if seed and (batch, lr_scale) == (16, 0.5) else steps_alone(batch, lr_scale, seed)
@@ -230,3 +233,13 @@ def test_there_is_no_speedup_if_the_model_does_not_fit(tmp_path):
     comparison = compare("ddp", cluster=boards(tmp_path, "1 KiB"), **TUNED)
     assert comparison.verdicts[0].scaling.kind is ScalingKind.ONE_WORKER_OUT_OF_MEMORY
     assert not comparison.one_worker_results
+
+
+@pytest.mark.extended
+def test_one_worker_runs_the_strategy_of_a_graph_and_keeps_its_batch():
+    task = SPECIALIZED_TASKS["distgnn"]()
+    with torch.no_grad():
+        target = 0.95 * task.evaluate(task.build_model(0).eval())["loss"]
+    comparison = compare("distgnn", task, batch=8, steps=100, target_loss=target, one_worker_budget=3)
+    assert comparison.verdicts[0].one_worker.statistics("time_to_target")
+    assert {run.setup.batch for run in comparison.one_worker_results} == {8}
