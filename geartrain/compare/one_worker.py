@@ -51,13 +51,13 @@ _MEASURING_STEPS = 100
 
 
 @dataclass(frozen=True)
-class _Setting:
+class _TrialSetting:
     batch: int
     lr_scale: float
 
 
-def _setting_of(entry: Entry) -> _Setting:
-    return _Setting(entry.batch, entry.lr_scale or 1.0)
+def _setting_of(entry: Entry) -> _TrialSetting:
+    return _TrialSetting(entry.batch, entry.lr_scale or 1.0)
 
 
 def has_sharded_data(grid: Grid) -> bool:
@@ -153,7 +153,7 @@ class _Tuning:
         # A smaller batch needs more steps, which a learning-rate schedule may not have.
         if self._grid.options.schedule_steps is None and can_vary_batch(reference):
             batch = max(1, batch // reference.workers)
-        setting = _Setting(batch, reference.lr_scale or 1.0)
+        setting = _TrialSetting(batch, reference.lr_scale or 1.0)
         return self._trial(setting, min(self._steps_for_samples(batch), self._affordable_steps_per_seed(batch)))
 
     def _after_failures(self) -> list[OneWorkerTrial]:
@@ -163,7 +163,7 @@ class _Tuning:
         steps = min(self._steps_for_samples(lowest.batch), self._affordable_steps_per_seed(lowest.batch))
         if not self._first_runs[lowest].runs[0].diverged or lr_scale > lowest.lr_scale or steps < 1:
             return []
-        return [self._trial(_Setting(lowest.batch, lr_scale), steps)]
+        return [self._trial(_TrialSetting(lowest.batch, lr_scale), steps)]
 
     def _challenger(self, leader: Entry) -> OneWorkerTrial | None:
         """Return the most promising trial that has not lost to `leader`, and that the budget allows."""
@@ -187,10 +187,10 @@ class _Tuning:
                 return trial
         return None
 
-    def _neighbors(self, leader: Entry) -> list[_Setting]:
+    def _neighbors(self, leader: Entry) -> list[_TrialSetting]:
         """Return the settings next to that of `leader`, the most promising first."""
         best = _setting_of(leader)
-        rates = [_Setting(best.batch, lr_scale) for lr_scale in next_lr_scales(best.lr_scale)]
+        rates = [_TrialSetting(best.batch, lr_scale) for lr_scale in next_lr_scales(best.lr_scale)]
         if not can_vary_batch(leader):
             return rates
 
@@ -198,9 +198,9 @@ class _Tuning:
         batches = [setting.batch for setting in self._first_runs]
         smaller = max((batch for batch in batches if batch < best.batch), default=max(1, best.batch // _BATCH_FACTOR))
         larger = min((batch for batch in batches if batch > best.batch), default=best.batch * _BATCH_FACTOR)
-        sizes = [_Setting(larger, 2 * best.lr_scale), _Setting(larger, best.lr_scale)]
+        sizes = [_TrialSetting(larger, 2 * best.lr_scale), _TrialSetting(larger, best.lr_scale)]
         if smaller < best.batch:
-            sizes += [_Setting(smaller, best.lr_scale / 2), _Setting(smaller, best.lr_scale)]
+            sizes += [_TrialSetting(smaller, best.lr_scale / 2), _TrialSetting(smaller, best.lr_scale)]
         sizes = [setting for setting in sizes if self._can_run(setting.batch)]
         if batches.count(best.batch) > 1:  # a search for the learning rate that has begun is finished first
             return rates + sorted(sizes, key=self._expected_time)
@@ -214,7 +214,7 @@ class _Tuning:
                 return False
         return True
 
-    def _expected_time(self, setting: _Setting) -> float:
+    def _expected_time(self, setting: _TrialSetting) -> float:
         """Return the time to the target up to a factor, if the steps fall with the square root of the batch size."""
         return self._step_time(setting.batch) / math.sqrt(setting.batch)
 
@@ -247,7 +247,7 @@ class _Tuning:
             return [replace(trial, seed=seed) for seed in self._grid.seeds]
         return [replace(trial, seed=seed, steps=earlier_steps) for seed in self._grid.seeds[1:]]
 
-    def _trial(self, setting: _Setting, steps: float) -> OneWorkerTrial:
+    def _trial(self, setting: _TrialSetting, steps: float) -> OneWorkerTrial:
         """Return a trial on the first seed, which ends at the first evaluation after `steps`."""
         trial = OneWorkerTrial(
             cluster=self._cluster,

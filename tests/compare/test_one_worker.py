@@ -121,7 +121,7 @@ def test_learning_rate_that_only_one_seed_survives_is_not_the_baseline():
     def needs(batch, lr_scale, seed):
         return 10**6 if seed and (batch, lr_scale) == (16, 0.5) else steps_alone(batch, lr_scale, seed)
 
-    (verdict,) = race(ModelEngine(needs)).verdicts
+    (verdict,) = race(ModelEngine(needs), one_worker_budget=20).verdicts
     assert verdict.speedup == pytest.approx(125 / CLUSTER_STEPS)  # the next best setting has a batch of 4 or 64
 
 
