@@ -7,6 +7,7 @@ workers would skip, and then miss an exchange. So three of its public methods ar
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Protocol
 
@@ -33,7 +34,7 @@ class ScaledLoop(Protocol):
 
     def on_loss_scaled(self, scaler: GradScaler) -> None: ...
 
-    def before_unscale(self, optimizer: Optimizer) -> None: ...
+    def unscaling(self, optimizer: Optimizer) -> AbstractContextManager[None]: ...
 
     def step_with_scaler(self, scaler: GradScaler, optimizer: Optimizer, scaler_step: Callable[[], Any]) -> Any: ...
 
@@ -60,11 +61,12 @@ class GradScalerHooks:
 
         def unscale_(scaler: GradScaler, optimizer: Optimizer) -> None:
             loop = find_loop(optimizer)
-            if loop is not None and scaler.is_enabled():
-                loop.before_unscale(optimizer)
+            if loop is None or not scaler.is_enabled():
+                self._originals["unscale_"](scaler, optimizer)
+                return
+            with loop.unscaling(optimizer):
                 # A scaler tells optimizers apart by identity, and would unscale again when it steps our wrapper.
-                optimizer = loop.scaler_view or optimizer
-            self._originals["unscale_"](scaler, optimizer)
+                self._originals["unscale_"](scaler, loop.scaler_view or optimizer)
 
         def step(scaler: GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
             loop = find_loop(optimizer)

@@ -10,13 +10,14 @@ With several optimizers, the strategy's step lasts until each has stepped, or un
 from __future__ import annotations
 
 import inspect
+import math
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from types import FrameType
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch.amp.grad_scaler import GradScaler
@@ -46,10 +47,14 @@ from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides, optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.gradients.finite import MIN_LOSS_SCALE
-from geartrain.core.hooks import StepHooks, TrainingLoop
+from geartrain.core.hooks import LooksAhead, StepHooks, TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper, StepOverride
 from geartrain.core.strategy_metrics import checked_metrics
 from geartrain.core.sync.batch_weights import ValidatedBatchWeight
+
+if TYPE_CHECKING:
+    from geartrain.attach.look_ahead import LookAheadLoop
+    from geartrain.common.torch_compat.loop_calls import ClipCall
 
 
 class HookDispatcher:
@@ -76,7 +81,9 @@ class HookDispatcher:
         has_changed_exchange: Whether `auto` has replaced the exchange that it first chose.
         on_optimizer_step: Called before each of the loop's optimizers steps, even if a scaler skips the update.
         after_optimizer_step: Called after that, and before the strategy ends its step.
-        on_loss, on_clip: See `LoopCallHooks`.
+        on_loss: See `LoopCallHooks`.
+        on_clip: Gets a description of each limit at which the loop clips, such as "norm 1".
+        look_ahead: Follows the loop if the strategy looks ahead.
     """
 
     step_hooks: StepHooks
@@ -116,6 +123,7 @@ class HookDispatcher:
         self.after_optimizer_step: Callable[[Optimizer], None] = lambda optimizer: None
         self.on_loss: Callable[[torch.Tensor], None] = lambda loss: None
         self.on_clip: Callable[[str], None] = lambda limit: None
+        self.look_ahead: LookAheadLoop | None = None
         self._is_elastic = ctx.elastic is not None
         self._in_iteration = False
         self._compute_start: float | None = None
@@ -174,6 +182,12 @@ class HookDispatcher:
                 self._handles.append(optimizer.register_step_pre_hook(self._before_step))
                 self._handles.append(optimizer.register_step_post_hook(self._after_step))
         ATTACHED_LOOPS.register(self, owned_objects)
+        if isinstance(step_hooks, LooksAhead):
+            from geartrain.attach.look_ahead import LookAheadLoop
+
+            self.look_ahead = LookAheadLoop(step_hooks, self._loop.model, self.optimizers)
+            self._handles.append(self.look_ahead)
+            ATTACHED_LOOPS.observe_calls()
         self._mark_step("begin")
 
     def _mark_step(self, phase: Literal["begin", "end"], **values: float) -> None:
@@ -200,7 +214,18 @@ class HookDispatcher:
         # After a `break`, skip as far as any worker can have, so that all have their last round after the same step.
         while pace is not None and not pace.is_step_required:
             self.skip_step()
+        self.apply_last_mean()
         self.step_hooks.finish()
+
+    def on_batch(self, *, is_last: bool = False) -> None:
+        """Call when the loop gets a batch, with whether an evaluation or the end of an epoch follows its step."""
+        if self.look_ahead is not None:
+            self.look_ahead.on_batch(is_last=is_last)
+
+    def apply_last_mean(self) -> None:
+        """If the strategy looks ahead, bring the weights up to date. Call on all workers."""
+        if self.look_ahead is not None:
+            self.look_ahead.apply_last_mean()
 
     # --- iterations of a loop that gets its steps from the job --------------------------------------------------------
 
@@ -325,6 +350,8 @@ class HookDispatcher:
         if not self._in_backward or (self._params_without_grad and in_nested_backward()):
             return
         self._in_backward = False
+        if self.look_ahead is not None:
+            self.look_ahead.on_backward_end()
         if self._in_last_backward:
             self._sync_gradients()
 
@@ -335,13 +362,15 @@ class HookDispatcher:
         if self._stepped_optimizers and self.step_hooks.consumes_gradients:
             raise self._make_run_error(
                 "the loop runs a backward pass between the steps of its optimizers, but this strategy keeps a part "
-                "of every gradient for later.\n  use ddp without error feedback, or a strategy like diloco"
+                "of every gradient for later.\n  use ddp without error feedback or a delay, or a strategy like diloco"
             )
         if self._grads_synced and self.step_hooks.consumes_gradients:
             self._warn_of_extra_syncs()
         self._backward_count = 0
         self._grads_synced = True
         self._follow_loss_scale()  # backward may have reached no parameter
+        if self.look_ahead is not None:
+            self.look_ahead.before_sync()
         self.is_syncing = True
         with self._not_computing():
             if self._unscales_gradients:
@@ -350,11 +379,14 @@ class HookDispatcher:
                 self.step_hooks.after_backward()
         self.is_syncing = False
         self._num_syncs += 1
-        if self.step_hooks.sums_gradients and self._num_syncs % DRIFT_CHECK_INTERVAL == 0:
+        has_one_model = self.step_hooks.sums_gradients or self.look_ahead is not None
+        if has_one_model and self._num_syncs % DRIFT_CHECK_INTERVAL == 0:
             warn_if_replicas_differ(self._loop.optimizer, self._ctx)
         if not self.step_hooks.owns_step:  # a step hook would be too early for the gradients of a closure
             for optimizer in self.optimizers:
                 match_parameter_strides(optimizer)
+        if self.look_ahead is not None:
+            self.look_ahead.after_sync()
         if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
             self._loop.batch_weight.check_sums_to_one(self._step)
         self._manual_sync_detector.on_backward_end()
@@ -372,9 +404,15 @@ class HookDispatcher:
 
     # --- step -------------------------------------------------------------------------------------------------------
 
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def clipping(self, call: ClipCall) -> AbstractContextManager[None]:
+        """Return the context in which the loop clips gradients."""
+        if call.limit < math.inf:  # otherwise it only measures the norm
+            self.on_clip(str(call))
+        return nullcontext() if self.look_ahead is None else self.look_ahead.clipping(call)
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         if _is_on_stack(self._step_frame):
-            return  # a subclass called super().step(), which fires the hooks again
+            return None  # a subclass called super().step(), which fires the hooks again
         # With a closure, backward runs inside step().
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         has_closure = closure is not None
@@ -384,6 +422,9 @@ class HookDispatcher:
             self._optimizer_checked = True
         if not self._optimizer_checked:
             self._num_collectives = num_collectives_started()
+        if self.look_ahead is None:
+            return None
+        return self.look_ahead.before_optimizer_step(optimizer, args, kwargs)
 
     def sync_pending_gradients(self) -> None:
         """Synchronize the gradients of this step, unless the end of backward has done so."""
@@ -451,6 +492,8 @@ class HookDispatcher:
         self._end_optimizer_step(optimizer)
 
     def _end_optimizer_step(self, optimizer: Optimizer) -> None:
+        if self.look_ahead is not None:
+            self.look_ahead.after_optimizer_step(optimizer)
         self.after_optimizer_step(optimizer)
         self._num_optimizer_steps += 1
         self.has_stepped = self._has_run_backward
@@ -463,6 +506,8 @@ class HookDispatcher:
         self._grads_synced = False
         self.has_overflow = False
         if self._has_run_backward:
+            if self.look_ahead is not None:
+                self.look_ahead.end_step()
             with self._not_computing():
                 self.step_hooks.after_step()
             self.loaded_weights.after_step()
@@ -513,6 +558,11 @@ class HookDispatcher:
             self.has_overflow = True
         self.step_hooks.after_backward()
         multiply_gradients(self._parameters, scale)
+
+    def unscaling(self, optimizer: Optimizer) -> AbstractContextManager[None]:
+        """Return the context in which a scaler unscales the gradients."""
+        self.before_unscale(optimizer)
+        return nullcontext() if self.look_ahead is None else self.look_ahead.unscaling()
 
     def before_unscale(self, optimizer: Optimizer) -> None:
         """Complete the gradients in which a scaler is about to look for an overflow."""
@@ -617,6 +667,8 @@ class HookDispatcher:
     def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
         """Raise `RunError` if another optimizer updates our parameters, unless the attached one is calling it."""
         if self._in_strategy_step or _is_on_stack(self._step_frame):
+            return
+        if self.look_ahead is not None and self.look_ahead.hooks.is_updating:
             return
         raise self._make_run_error(
             f"a second optimizer ({type(optimizer).__name__}) updates the model without being attached.\n"

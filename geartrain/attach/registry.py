@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
@@ -15,18 +16,22 @@ from geartrain.attach.grad_scaler import GradScalerHooks, ScaledLoop
 from geartrain.attach.wrappers import is_parallel_wrapper, wrapped_after_attach_error
 from geartrain.core.gradients.backward import optimizer_parameters
 
+if TYPE_CHECKING:
+    from geartrain.common.torch_compat.loop_calls import ClipCall
+
 
 class AttachedLoop(ScaledLoop, Protocol):
     """What PyTorch's global hooks report to a loop. `HookDispatcher` implements it.
 
     Attributes:
         thread: The thread that has attached the loop.
-        on_loss, on_clip: See `LoopCallHooks`.
+        on_loss: See `LoopCallHooks`.
     """
 
     thread: threading.Thread
     on_loss: Callable[[Tensor], None]
-    on_clip: Callable[[str], None]
+
+    def clipping(self, call: ClipCall) -> AbstractContextManager[None]: ...
 
     def on_other_optimizer_step(self, optimizer: Optimizer) -> None: ...
 
@@ -66,20 +71,23 @@ class AttachedLoopRegistry:
                 self._loops[id(obj)] = loop
 
     def observe_calls(self) -> None:
-        """Call the loops' `on_loss` and `on_clip` from now on. Only a job that assigns the work needs them."""
+        """Call the loops' `on_loss` and `clipping` from now on. Most jobs need neither."""
         from geartrain.common.torch_compat.loop_calls import LoopCallHooks
 
         with self._lock:
             if not any(isinstance(hook, LoopCallHooks) for hook in self._hooks):
-                self._hooks.append(LoopCallHooks(self._on_backward, self._on_clip))
+                self._hooks.append(LoopCallHooks(self._on_backward, self._around_clip))
 
     def _on_backward(self, loss: Tensor) -> None:
         for loop in self.loops_of_this_thread():
             loop.on_loss(loss)
 
-    def _on_clip(self, limit: str) -> None:
-        for loop in self.loops_of_this_thread():
-            loop.on_clip(limit)
+    @contextmanager
+    def _around_clip(self, call: ClipCall) -> Iterator[None]:
+        with ExitStack() as stack:
+            for loop in self.loops_of_this_thread():
+                stack.enter_context(loop.clipping(call))
+            yield
 
     def unregister(self, loop: AttachedLoop) -> None:
         """Remove `loop` when its job ends."""

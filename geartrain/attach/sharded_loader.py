@@ -180,6 +180,7 @@ class ShardedLoader:
                 factors = self._factors_for_sums(factors, samples, microbatches)
             driver.on_step_end = partial(self._advance, samples)
             ticket = driver.num_ended_steps
+            driver.dispatcher.on_batch(is_last=ends_epoch)
             yield LoadedStep(
                 epoch=epoch,
                 index=position.index,

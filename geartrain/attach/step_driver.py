@@ -188,6 +188,8 @@ class StepDriver:
         step_hooks = self.dispatcher.step_hooks
         if isinstance(step_hooks, ChoosesStrategy):
             step_hooks.set_remaining_steps(num_steps - self.step)
+        if self.dispatcher.look_ahead is not None:
+            self.dispatcher.look_ahead.set_remaining_steps(num_steps - self.step)
 
     def _start(self) -> None:
         """Prepare the first step. The loop may have loaded a checkpoint since `attach`."""
@@ -243,6 +245,7 @@ class StepDriver:
                     batch_size = share.batch // num_microbatches
                     self.dispatcher.scale_gradients(batch_size / len(self.rows))
             ticket = self.num_ended_steps
+            self.dispatcher.on_batch()
             yield self.step
             self.end_iteration(ticket, must_step=True)
 
@@ -343,6 +346,8 @@ class StepDriver:
         """Run the strategy's last exchanges."""
         self.end_step_if_taken()
         self.dispatcher.finish()
+        if self.dispatcher.look_ahead is not None:  # All workers have one model.
+            return
         has_local_steps = self.dispatcher.has_changed_exchange or not self.dispatcher.step_hooks.sums_gradients
         if self.ctx.num_workers > 1 and self._replica_size == 1 and has_local_steps:
             for tensor in self.extra_tensors().values():

@@ -44,20 +44,21 @@ class CodecOptions(OptionGroup):
 
     Args:
         codec: "none"; "fp16", "bf16": rounded; "int8", "int4", "int2": rounded in blocks, each with its own scale;
+            without error feedback, "int4" first rotates each block of gradients, as in EDEN, and keeps its length;
             "top_k": the largest values and their indices; "random_k": values at random indices that all workers share;
             "low_rank": two thin factors per matrix; "qsgd": stochastic rounding to levels of a norm; "terngrad":
             stochastic rounding to -s, 0 or s; "terngrad_shared": the same, with one s for all workers; "sign": signs
             only, as votes; "scaled_sign": signs and a mean magnitude; or your own `geartrain.Codec`.
         density: fraction of the elements that "top_k" and "random_k" send; none: 0.01.
         levels: number of levels of "qsgd"; none: 7, which takes 4 bits per value.
-        block_size: number of values that share one scale; none: 256 for "int8", 128 for "int4" and "int2", 512 for
-            "qsgd".
+        block_size: number of values that share one scale; none: 256 for "int8", 128 for "int4" and "int2", 64 for
+            rotated "int4", 512 for "qsgd".
         rank: number of columns of the factors of "low_rank"; none: 2.
         warm_start: "low_rank" starts from the last round's factor, otherwise from a random one; none: true.
         min_ratio: "low_rank" compresses a matrix only if it has more than this many times the elements of its factors;
             none: 2.
         error_feedback: add the compression error to the next round's values; none: only for "int2", "top_k",
-            "low_rank", "scaled_sign" and a mean of "int4" gradients, which learn badly without it.
+            "low_rank" and "scaled_sign", which learn badly without it.
     """
 
     sends_gradients: ClassVar[bool] = True
@@ -83,14 +84,12 @@ class CodecOptions(OptionGroup):
         from geartrain.comm.exchange.parts import configured_codec, select_parts
 
         settings = {key: getattr(self, key) for key in CODEC_SETTINGS if getattr(self, key) is not None}
+        # Plain rounding sets a block's small gradients to zero in every step, unless a residual collects them.
+        rotates = self.sends_gradients and not self.error_feedback
         # A preset's own defaults do not stand in the way of another codec.
-        codec = configured_codec(self.codec, settings, required=changed_options(self))
-        error_feedback = self.error_feedback
-        # Four bits round a block's small gradients to zero in every step, so those parameters would hardly learn.
-        if error_feedback is None and self.codec == "int4" and self.sends_gradients and aggregator == "mean":
-            error_feedback = True
+        codec = configured_codec(self.codec, settings, required=changed_options(self), rotates=rotates)
         return select_parts(
-            codec, error_feedback=error_feedback, exchange=exchange, aggregator=aggregator, strategy=self
+            codec, error_feedback=self.error_feedback, exchange=exchange, aggregator=aggregator, strategy=self
         )
 
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -70,6 +70,7 @@ class TaskLoop(TrainingLoop):
             the items per sample, or 1. Their product with `batch_weight()` is proportional to this worker's items.
         agree_on_overflow: For hooks that sum gradients without a `gradient_group`. Given this step's loss, it lets a
             group agree on whether a float16 gradient overflowed. Call it after backward, again if it fails.
+        has_overflowed: Returns whether that has happened in this step. Known from `before_step` on.
         release_gradients: Frees the batch after the optimizer's step, and the gradients unless the task may read them.
     """
 
@@ -77,6 +78,7 @@ class TaskLoop(TrainingLoop):
     needs_all_gradients: Callable[[], bool]
     loss_weight: Callable[[], tuple[float, float]] = lambda: (1.0, 1.0)
     agree_on_overflow: Callable[[Tensor, dist.ProcessGroup], None] = lambda loss, group: None
+    has_overflowed: Callable[[], bool] = lambda: False
     release_gradients: Callable[[], None] = lambda: None
 
 
@@ -254,6 +256,20 @@ class StepHooks(Stateful):
     def close(self) -> None:
         """Remove hooks and release resources. Called once, even after an error."""
         return
+
+
+@runtime_checkable
+class LooksAhead(Protocol):
+    """Step hooks that apply each mean gradient a step late, and compute the next gradients at provisional weights.
+
+    Between steps, all workers have the same weights.
+    """
+
+    def expect_pause(self) -> None:
+        """Let the next step to end its backward pass wait for its own mean, so that nothing is in flight after it.
+
+        Call it on all workers if an evaluation, a checkpoint or a change of the exchange follows that step.
+        """
 
 
 class NoOpHooks(StepHooks):

@@ -24,7 +24,7 @@ from geartrain.core.gradients.backward import is_nonfinite
 from geartrain.core.gradients.buckets import bucket_layouts, find_nonfinite_flag_param, trainable, trainable_parameters
 from geartrain.core.gradients.finite import MIN_LOSS_SCALE
 from geartrain.core.gradients.task_backward import TaskBackward
-from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop
+from geartrain.core.hooks import LooksAhead, StepHooks, TaskLoop, TrainingLoop
 from geartrain.core.optim.optimizer_step import OptimizerStep, reason_update_needs_all_gradients
 from geartrain.core.protocols import DefersUpdates
 from geartrain.core.sync.initial_sync import check_same_weights, start_from_first_worker
@@ -96,6 +96,7 @@ class TaskWorker(HookedWorker):
             needs_all_gradients=lambda: reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None,
             loss_weight=self._loss_weight,
             agree_on_overflow=self._backward.count_overflows,
+            has_overflowed=lambda: self._optimizer.scaler is not None and self._optimizer.scaler.overflowed,
             release_gradients=self._release_gradients,
             on_hooks_changed=self._follow_hooks,
         )
@@ -107,6 +108,9 @@ class TaskWorker(HookedWorker):
         if self._deferring_hooks is not None:
             # The forward pass may read parameters whose update is still pending.
             self.parameter_access = ParameterAccess(after_step="all", freeze=True)
+        elif isinstance(hooks, LooksAhead):
+            # A write to the provisional weights would be undone.
+            self.parameter_access = ParameterAccess(forward="frozen", after_step="all", freeze=True)
         elif hooks.owns_step:
             self.parameter_access = FROZEN_ACCESS
         else:

@@ -199,6 +199,7 @@ class GeartrainStrategy(DDPStrategy):
         super().on_train_batch_start(batch, batch_idx)
         if self._loaded_step is not None and self._loaded_step.ends_epoch:
             self.lightning_module.trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+        self._loop.on_batch(is_last=_pauses_after(self.lightning_module.trainer, batch_idx))
 
     def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **options: Any) -> Any:
         """Run backward. In an elastic job, then run forward and backward for the step's other micro-batches."""
@@ -406,6 +407,18 @@ class _BackwardSyncControl:
             yield
         finally:
             self.accumulating = previous
+
+
+def _pauses_after(trainer: Any, batch_index: int) -> bool:
+    """Return whether the end of the epoch, or a validation within it, is known to follow this batch."""
+    num_batches = batch_index + 1
+    if trainer.is_last_batch or num_batches == trainer.num_training_batches:
+        return True
+    if not trainer.enable_validation or not isinstance(trainer.val_check_batch, int):
+        return False
+    if trainer.check_val_every_n_epoch is None:  # the interval then runs across epochs
+        num_batches = trainer.fit_loop.epoch_loop.total_batch_idx + 1
+    return num_batches % trainer.val_check_batch == 0
 
 
 def _is_trained_by(module: nn.Module, optimizer: Optimizer) -> bool:

@@ -20,6 +20,7 @@ from geartrain.attach.job import PROGRESS_KEY, AttachedJob
 from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import StrategyError
 from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.hooks import LooksAhead
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.strategy_state import StrategyStateStore
 from geartrain.trainer.run import arguments
@@ -87,7 +88,14 @@ class TrainingLoopAdapter:
 
     @property
     def _replicas_can_differ(self) -> bool:
+        if isinstance(self._step_hooks, LooksAhead):
+            return False
         return self.strategy.effect in ("local", "gossip") or not self._step_hooks.sums_gradients
+
+    def on_batch(self, *, is_last: bool) -> None:
+        """Call before each forward pass, with whether an evaluation or the end of an epoch follows its step."""
+        if self.job is not None:
+            self.job.driver.dispatcher.on_batch(is_last=is_last)
 
     def set_progress(self, step: int, total_steps: float) -> None:
         """Tell the job how many steps the library has taken, unless a checkpoint has done so.
@@ -116,6 +124,7 @@ class TrainingLoopAdapter:
         if self.job is None or self._swapped is not None:  # not attached, or nested in another such block
             yield
             return
+        self.job.driver.dispatcher.apply_last_mean()
         self._step_hooks.wait_for_transfers()
         self._swapped = self._synchronized_model_tensors()
         self._swap_local_and_synchronized_weights()

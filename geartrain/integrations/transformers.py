@@ -112,6 +112,7 @@ class GeartrainTrainer(Trainer):
 
     def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Any:
         """Run forward and backward. In an elastic job, do so for all of this worker's micro-batches of the step."""
+        self._loop.on_batch(is_last=self.accelerator.gradient_state.end_of_dataloader)
         job = self._loop.job
         step = self._loaded_step
         if job is None or step is None:

@@ -17,7 +17,7 @@ import torch
 import geartrain as gt
 
 ctx = gt.init()
-for strategy in (gt.DiLoCo(period=2), gt.DDP(delay=1)):  # without a delay, a single worker would need no hooks
+for strategy in (gt.DiLoCo(period=2), gt.DDP(delay=1)):
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with gt.attach(strategy, model, optimizer, ctx) as job:

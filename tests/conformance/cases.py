@@ -35,7 +35,7 @@ VARIANTS = {
         "ddp:codec=fp16,exchange=recursive_doubling",
         "ddp:codec=bf16,exchange=ring,error_feedback=true",
         "ddp:codec=int8,block_size=4,error_feedback=true,bucket_size=64B",
-        "ddp:codec=int4,block_size=3,aggregator=median,overlap=false",
+        "ddp:codec=int4,block_size=2,aggregator=median,overlap=false",
         "ddp:codec=random_k,density=0.5,error_feedback=true,bucket_size=64B",
     ],
     "fsdp": [

@@ -94,6 +94,13 @@ def test_strategy_trains_as_on_the_cpu_and_follows_the_rules_of_gpus(name):
         assert bool(synchronizations(ranks)) == (name in READ_THE_DEVICE), synchronizations(ranks)
 
 
+@pytest.mark.extended
+def test_looking_ahead_with_four_bits_stays_on_the_gpu():
+    ranks = assert_gpu_matches_cpu(run_train, "ddp:codec=int4,delay=1")
+    assert not leaves_the_device(ranks)
+    assert not synchronizations(ranks)
+
+
 def train_with_ring_all_reduce():
     return run_train(parse("ddp:exchange=ring"), 2, "cuda", overwrite=True)
 
@@ -187,6 +194,7 @@ def test_layouts_of_four_workers(text):
         *filter(is_attachable, NAMES),
         "single",
         "ddp:exchange=ring",
+        "ddp:delay=1",
         "pc_asgd:delay=1",
         "bytescheduler:partition_size=64B,credit=2",
     ],

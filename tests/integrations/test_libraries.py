@@ -74,3 +74,11 @@ def test_each_library_can_scale_and_clip_gradients(tmp_path):
         pytest.importorskip(library)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     subprocess.run([*torchrun, HERE / "scaled_loops.py", tmp_path], check=True, timeout=600)
+
+
+def test_the_trainer_and_lightning_look_ahead_by_the_plain_rule(tmp_path):
+    for library in ("lightning", "transformers"):
+        pytest.importorskip(library)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    command = [*torchrun, "-m", "tests.integrations.look_ahead_loops", tmp_path]
+    subprocess.run(command, check=True, timeout=600, cwd=HERE.parents[1])

@@ -60,9 +60,9 @@ def _peak(model, module, strategy, ctx):
     with gt.attach(strategy, module, optimizer, ctx) if strategy else contextlib.nullcontext() as job:
         count = parse(strategy).steps_per_period + 2 if strategy else 2
         for _ in job.steps(count, batch_size=4) if job else range(count):
-            optimizer.zero_grad()
             module(torch.arange(2, device="cuda")).mean().backward()
             optimizer.step()
+            optimizer.zero_grad()
     pinned = torch.cuda.host_memory_stats()["allocated_bytes.peak"]
     return Usage(torch.cuda.max_memory_allocated() / model.numel, pinned / model.numel)
 

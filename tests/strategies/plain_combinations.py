@@ -4,6 +4,7 @@ It follows the formulas in the docstrings. `options` is a namespace that has a v
 """
 
 import copy
+import hashlib
 import math
 
 import torch
@@ -39,6 +40,22 @@ def assert_next_level(x, rounded, step):
     torch.testing.assert_close(rounded, levels.round() * step, rtol=1e-6, atol=0)
 
 
+def round_rotated(x, block_size):
+    """Round one tensor's values to 16 levels after a rotation, and keep their component along `x`."""
+    hadamard = torch.tensor([[(-1.0) ** (i & j).bit_count() for j in range(block_size)] for i in range(block_size)])
+    signs = torch.tensor([1.0, *((-1.0) ** coin for coin in hashlib.shake_128(b"signs").digest(block_size - 1))])
+    rotation = (signs[:, None] * hadamard).to(x.dtype)
+    rounded = []
+    for block in nn.functional.pad(x, (0, -len(x) % block_size)).split(block_size):
+        if block.any():
+            y = block @ rotation
+            levels = (y / (0.335 * y.square().mean().sqrt())).floor().clamp(-8, 7) + 0.5
+            scale = y.dot(y) / y.dot(levels) / block_size
+            block = levels @ rotation.T * scale.bfloat16().to(x.dtype)
+        rounded.append(block)
+    return torch.cat(rounded)
+
+
 class Bucket:
     """Combines the workers' values of some tensors.
 
@@ -60,6 +77,9 @@ class Bucket:
         options = self.options
         if options.aggregator == "mean":
             values = [share * x for share, x in zip(self.shares, values, strict=True)]
+        if options.rotates:
+            by_tensor = zip(*(unflatten(x, self.tensors) for x in values), strict=True)
+            return torch.cat([self.combine_rotated([x.flatten() for x in own]) for own in by_tensor])
         if momentum is not None:
             self.velocities = [momentum * v + x for v, x in zip(self.velocities, values, strict=True)]
             values = self.velocities
@@ -77,6 +97,18 @@ class Bucket:
         if options.exchange == "server" and options.codec in ("int8", "int4", "qsgd") and not options.error_feedback:
             return self.compress(result, [result])
         return result.sign() if options.codec == "sign" else result
+
+    def combine_rotated(self, values):
+        """Each tensor is padded to whole blocks. An all-to-all rounds the padding's error again, a server does not."""
+        options = self.options
+        numel = len(values[0])
+        sent = torch.stack([round_rotated(x, options.block_size) for x in values])
+        result = sent.sum(0) if options.aggregator == "mean" else sent.quantile(0.5, dim=0)
+        if options.exchange == "all_to_all":
+            result = round_rotated(result, options.block_size)
+        elif options.exchange == "server":
+            result = round_rotated(result[:numel], options.block_size)
+        return result[:numel]
 
     def round_again(self, result):
         rounded = self.compress(result, [result])
@@ -168,18 +200,29 @@ def train_ddp(options, model, steps, shares, draws):
     in_flight = []
 
     def apply_oldest():
-        for bucket, result in zip(buckets, in_flight.pop(0), strict=True):
-            for param, gradient in zip(bucket.tensors, unflatten(result, bucket.tensors), strict=True):
-                param.grad = gradient
+        set_gradients(in_flight.pop(0))
         optimizer.step()
 
+    def set_gradients(flats):
+        for group, flat in zip(groups, flats, strict=True):
+            for param, gradient in zip(group, unflatten(flat, group), strict=True):
+                param.grad = gradient
+
     losses = []
+    gradients = []
     for batches in steps:
         losses.append([])
+        own_gradients = gradients
         gradients = []
-        for batch in batches:
+        for rank, batch in enumerate(batches):
+            shared = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+            if in_flight and options.looks_ahead:
+                set_gradients(own_gradients[rank])
+                optimizer.step()
             losses[-1].append(backward(model, *batch))
             gradients.append([flatten(param.grad for param in group) for group in groups])
+            model.load_state_dict(shared[0])
+            optimizer.load_state_dict(shared[1])
         in_flight.append(
             [bucket.combine(values, momentum) for bucket, *values in zip(buckets, *gradients, strict=True)]
         )

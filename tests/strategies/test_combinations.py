@@ -111,9 +111,9 @@ class Combination:
         """All options, with the defaults that the docstrings state."""
         options = SimpleNamespace(**DEFAULTS | (GRADIENT_PRESETS | LOCAL_PRESETS)[self.name] | self.given)
         needs_feedback = options.codec in ("top_k", "low_rank", "scaled_sign")
-        if options.codec == "int4":
-            needs_feedback = self.name in GRADIENT_PRESETS and options.aggregator == "mean"
         options.error_feedback = self.given.get("error_feedback", needs_feedback)
+        options.rotates = options.codec == "int4" and self.name in GRADIENT_PRESETS and not options.error_feedback
+        options.looks_ahead = self.name == "ddp"
         if options.momentum_correction is None:
             options.momentum_correction = options.error_feedback and not options.delay
         if options.delay is None:
@@ -309,7 +309,7 @@ def assert_equals_plain_pytorch(combination, task, results, draws):
     steps = [samples(step + 1, task.sizes) for step in range(combination.steps)]
     shares = [size / sum(task.sizes) for size in task.sizes]
     losses, weights = train(options, task.build_model(0), steps, shares, draws)
-    tolerance = 1e-5  # scales are sent in float32
+    tolerance = 1e-5  # scales are sent in float32, or rounded in the reference too
     if options.codec in ("fp16", "bf16") and options.exchange in (
         "server",
         *ALL_REDUCES,

@@ -184,6 +184,19 @@ def test_the_device_needs_under_two_more_bytes_per_parameter_as_predicted():
         assert measured.host == pytest.approx(predicted.host, abs=0.1)
 
 
+@pytest.mark.extended
+@pytest.mark.multi
+@pytest.mark.usefixtures("low_threshold")
+def test_looking_ahead_copies_one_bucket_at_a_time_as_predicted():
+    model = gpu_memory.Model("layers", width=160)
+    strategies = ["ddp:codec=int4,delay=1", "ddp:delay=1,bucket_size=100kB", "ddp:delay=1"]
+    measurements = gpu_memory.measure(model, strategies)
+    assert measurements[0].device < 2
+    for measured, predicted in zip(measurements, gpu_memory.predict(model, strategies), strict=True):
+        assert measured.device == pytest.approx(predicted.device, abs=0.5)
+        assert measured.host == pytest.approx(predicted.host, abs=0.1)
+
+
 @pytest.mark.multi
 @pytest.mark.usefixtures("few_buckets", "workdir")
 @pytest.mark.parametrize(

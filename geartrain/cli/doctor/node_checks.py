@@ -33,7 +33,7 @@ _EXPECTED_CODEC_ERRORS = {
     "fp16": 0.00021,
     "bf16": 0.0017,
     "int8": 0.0069,
-    "int4": 0.12,
+    "int4": 0.105,
     "int2": 0.34,
     "top_k": 0.96,
     "random_k": 9.9,

@@ -52,6 +52,10 @@ class BucketSpec:
     def numel(self) -> int:
         return sum(self.sizes)
 
+    def padded_numel(self, multiple: int) -> int:
+        """Return the element count if each tensor is padded to a multiple of `multiple`."""
+        return sum(size + -size % multiple for size in self.sizes)
+
     def expand_scales_per_element(self, scales: Tensor) -> Tensor:
         """Repeat each tensor's quantization scale for all its elements, giving shape `(numel,)`."""
         expanded = [scale.expand(size) for scale, size in zip(scales, self.sizes, strict=True)]
@@ -136,6 +140,11 @@ class Codec(ABC):
         """
         return None
 
+    @property
+    def tensor_multiple(self) -> int:
+        """The multiple to which each tensor is padded, so that tensors share no block. An all-to-all does so too."""
+        return 1
+
     def for_error_feedback(self) -> Codec:
         """Return the variant of this codec to use with error feedback."""
         return self
@@ -215,3 +224,32 @@ def split_into_blocks(x: Tensor, block_size: int) -> Tensor:
     if padding:
         x = torch.cat([x, x.new_zeros(padding)])
     return x.view(-1, block_size)
+
+
+def pad_tensors(x: Tensor, spec: BucketSpec, multiple: int) -> Tensor:
+    """Return the bucket `x` with zeros after each tensor, up to a multiple of `multiple`. It may be `x` itself."""
+    if spec.padded_numel(multiple) == spec.numel:
+        return x
+    zeros = x.new_zeros(multiple)
+    parts = []
+    for run in x.split(_unpadded_runs(spec, multiple)):
+        parts += [run, zeros[: -len(run) % multiple]]
+    return torch.cat(parts)
+
+
+def unpad_tensors(padded: Tensor, spec: BucketSpec, multiple: int, out: Tensor) -> None:
+    """Undo `pad_tensors`, writing into `out`. `padded` may have further values at its end."""
+    offset = 0
+    for run in out.split(_unpadded_runs(spec, multiple)):
+        run.copy_(padded[offset : offset + len(run)])
+        offset += len(run) + -len(run) % multiple
+
+
+def _unpadded_runs(spec: BucketSpec, multiple: int) -> list[int]:
+    """Return the lengths of the longest sequences of tensors that need no padding between them."""
+    runs = [0]
+    for size in spec.sizes:
+        if runs[-1] % multiple:
+            runs.append(0)
+        runs[-1] += size
+    return runs

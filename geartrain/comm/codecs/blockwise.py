@@ -52,6 +52,11 @@ class BlockwiseInt(Quantizer):
     def _cpu_quantizer(self) -> Callable[[Tensor, Tensor, Tensor], None]:
         return blockwise_cpu.LevelRounder(int(self._zero_code))
 
+    def _quantize_into(self, blocks: Tensor, scales: Tensor, codes: Tensor) -> None:
+        block_scales, block_codes = self._quantize(blocks)
+        scales.view(-1).copy_(block_scales)
+        codes.copy_(block_codes)
+
     def _quantize(self, blocks: Tensor) -> tuple[Tensor, Tensor]:
         """Return the scale of each row of `blocks`, and the uint8 code of each value."""
         max_level = int(self._zero_code)
@@ -100,11 +105,6 @@ class BlockwiseInt2(BlockwiseInt):
 
     def _cpu_quantizer(self) -> Callable[[Tensor, Tensor, Tensor], None]:
         return self._quantize_into
-
-    def _quantize_into(self, blocks: Tensor, scales: Tensor, codes: Tensor) -> None:
-        block_scales, block_codes = self._quantize(blocks)
-        scales.view(-1).copy_(block_scales)
-        codes.copy_(block_codes)
 
     def _quantize(self, blocks: Tensor) -> tuple[Tensor, Tensor]:
         rms = torch.linalg.vector_norm(blocks, dim=1, keepdim=True).div_(math.sqrt(self.block_size))

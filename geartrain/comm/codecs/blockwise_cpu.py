@@ -51,14 +51,23 @@ def encode(x: Tensor, bits: int, block_size: int, quantize: Callable[[Tensor, Te
     return Payload((scales.view(-1), data))
 
 
-def decode(payload: Payload, bits: int, block_size: int, zero_code: float, out: Tensor) -> None:
-    """Write `(code - zero_code) * scale` of each value into the 1-D tensor `out`."""
+def decode(
+    payload: Payload, bits: int, block_size: int, zero_code: float, out: Tensor, rotation: Tensor | None = None
+) -> None:
+    """Write `(code - zero_code) * scale` of each value into the 1-D tensor `out`.
+
+    Args:
+        rotation: A square matrix by which each block is multiplied before it is scaled.
+    """
     scales, data = payload.sent
     numel = _chunk_numel(bits, block_size)
     chunks = zip(out.split(numel), scales.split(numel // block_size), data.split(numel * bits // 8), strict=True)
     for values, chunk_scales, chunk_data in chunks:
         codes = split_into_blocks(_unpack(chunk_data, bits)[: values.numel()], block_size)
-        decoded = codes.float().sub_(zero_code).mul_(chunk_scales.unsqueeze(1))
+        levels = codes.float().sub_(zero_code)
+        if rotation is not None:
+            levels = torch.mm(levels, rotation, out=torch.empty_like(levels))  # with `out`, autocast leaves it alone
+        decoded = levels.mul_(chunk_scales.unsqueeze(1))
         values.copy_(decoded.view(-1)[: values.numel()])
 
 

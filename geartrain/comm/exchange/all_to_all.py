@@ -17,7 +17,15 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from geartrain.comm.codecs.base import BucketSpec, Codec, Payload, at_least_fp32, split_into_blocks
+from geartrain.comm.codecs.base import (
+    BucketSpec,
+    Codec,
+    Payload,
+    at_least_fp32,
+    pad_tensors,
+    split_into_blocks,
+    unpad_tensors,
+)
 from geartrain.comm.exchange.aggregators import Aggregator
 from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Gather, Transfer, Transpose
@@ -40,12 +48,14 @@ class AllToAll(Exchange):
             return "splits the bucket between the workers, but the aggregator needs all of it"
         if aggregator is not None and error_feedback:
             return "rounds the aggregate again, and only a sum can make up for that error later"
+        if codec.tensor_multiple > 1 and error_feedback:
+            return "keeps a residual by the positions in the bucket, but this codec pads each tensor"
         return None
 
     def run(self, reduction: Reduction) -> Phases:
         codec = reduction.codec
         count = reduction.num_members
-        numel = reduction.spec.numel
+        numel = reduction.spec.padded_numel(codec.tensor_multiple)
         assert codec.split_multiple is not None, "see `objection`"
         part_numel = math.ceil(numel / (count * codec.split_multiple)) * codec.split_multiple
         part_spec = replace(reduction.spec, shapes=((part_numel,),))
@@ -71,13 +81,15 @@ class AllToAll(Exchange):
         yield [Gather(received, row)]
 
         def finish() -> None:
-            reduction.flat.copy_(_decode_rows(codec, received, payload, padded_spec)[:numel])
+            result = _decode_rows(codec, received, payload, padded_spec)
+            unpad_tensors(result, reduction.spec, codec.tensor_multiple, reduction.flat)
 
         return finish
 
 
 def _encode_padded(reduction: Reduction, padded_spec: BucketSpec) -> Payload:
-    padded = split_into_blocks(reduction.values_to_encode(), padded_spec.numel).view(-1)
+    values = pad_tensors(reduction.values_to_encode(), reduction.spec, reduction.codec.tensor_multiple)
+    padded = split_into_blocks(values, padded_spec.numel).view(-1)
     return reduction.codec.encode(padded, padded_spec, reduction.state)
 
 

@@ -14,6 +14,7 @@ from geartrain.comm.codecs.dense import Cast, Dense
 from geartrain.comm.codecs.low_rank import LowRank
 from geartrain.comm.codecs.qsgd import QSGDCodec
 from geartrain.comm.codecs.random_k import RandomK
+from geartrain.comm.codecs.rotated import RotatedInt4
 from geartrain.comm.codecs.sign import ScaledSign, Sign
 from geartrain.comm.codecs.terngrad import SharedTernGradCodec, TernGradCodec
 from geartrain.comm.codecs.top_k import TopKCodec
@@ -33,7 +34,7 @@ CODECS: dict[str, Codec] = {
     "fp16": Cast(dtype=torch.float16),
     "bf16": Cast(dtype=torch.bfloat16),
     "int8": BlockwiseInt(bits=8, block_size=256),
-    "int4": BlockwiseInt(bits=4, block_size=128),
+    "int4": RotatedInt4(block_size=64),
     "int2": BlockwiseInt2(block_size=128),
     "top_k": TopKCodec(),
     "random_k": RandomK(),
@@ -45,6 +46,9 @@ CODECS: dict[str, Codec] = {
     "scaled_sign": ScaledSign(),
 }
 """The codecs with their default settings."""
+
+UNROTATED_INT4 = BlockwiseInt(bits=4, block_size=128)
+"""What "int4" means for changes in weights, and with error feedback."""
 
 EXCHANGES: dict[str, Exchange] = {
     **{algorithm: AllReduce(algorithm) for algorithm in ALL_REDUCES},
@@ -100,13 +104,20 @@ class SelectsParts(Protocol):
     def exchange_parts(self) -> ExchangeParts: ...
 
 
-def configured_codec(choice: object, settings: Mapping[str, object], required: Collection[str]) -> Codec:
+def configured_codec(
+    choice: object, settings: Mapping[str, object], required: Collection[str], *, rotates: bool
+) -> Codec:
     """Return the codec for the value of the option `codec`, with those `settings` for which it has a field.
+
+    Args:
+        rotates: Whether "int4" rotates its blocks.
 
     Raises:
         IncompatibleComponents: If it has no field for a `required` setting.
     """
     codec = _find(choice, CODECS)
+    if choice == "int4" and not rotates:
+        codec = UNROTATED_INT4
     for key, value in settings.items():
         if _has_setting(codec, key):
             codec = replace(codec, **{key: value})

@@ -1,4 +1,4 @@
-"""The step hooks of `ddp`. Sparse gradients, a delay and momentum correction are optional parts of them.
+"""The step hooks of `ddp`. Sparse gradients, a preset's delay and momentum correction are optional parts of them.
 
 Each step is one round of `Context.membership`. If a member is lost, the reducer restores this worker's own gradients,
 and the remaining members exchange them again. In an elastic job, a task repeats the whole step with new shares instead.
@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer, bucket_specs
-from geartrain.comm.gradients.delay import GradientDelay
 from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
 from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.common.compute_accounting import repeatable_hook
@@ -37,6 +36,7 @@ from geartrain.core.optim.hyperparameters import sgd_momentum
 from geartrain.core.sync.gradient_sync import BucketExchange, GradientSyncHooks
 
 if TYPE_CHECKING:
+    from geartrain.comm.gradients.delay import GradientDelay
     from geartrain.comm.gradients.sparse_rows import SparseRows
 
 _KERNEL_OPTIONS = ("fused", "foreach", "capturable")
@@ -94,6 +94,8 @@ class DDPHooks(GradientSyncHooks):
         layouts: Sequence[BucketLayout] = bucket_layouts(trainable_parameters(loop.model), bucket_size)
         self._delay: GradientDelay | None = None
         if delay:
+            from geartrain.comm.gradients.delay import GradientDelay  # only papers' presets need it
+
             layouts = self._plan_offloading(layouts)
             self._delay = GradientDelay(loop, layouts, self._bucket_numel)
         super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=overlap and not delay)
@@ -152,7 +154,7 @@ class DDPHooks(GradientSyncHooks):
         self._momentum = None
         if self._compresses_momentum:
             self._momentum = CompressedMomentum(specs, self._loop.optimizer, self._bucket_numel)
-        self.exchange = _ExchangeState(self._reducer, self._momentum, is_saved=not self._parts.is_lossless)
+        self.exchange = ExchangeState(self._reducer, self._momentum, is_saved=not self._parts.is_lossless)
         for parameter, tensors in self._history_by_parameter().items():
             for tensor, earlier in zip(tensors, history.get(parameter, ()), strict=False):
                 tensor.copy_(earlier)
@@ -163,9 +165,7 @@ class DDPHooks(GradientSyncHooks):
             self._bucket_numel = offload_bucket_numel(sum(layout.numel for layout in layouts))
         if self._bucket_numel is None:
             return layouts
-        parameters = [parameter for layout in layouts for parameter in layout.parameters]
-        max_size = self._bucket_numel * min(parameter.element_size() for parameter in parameters)
-        return bucket_layouts(parameters[::-1], self._bucket_size, max_size)
+        return offloaded_layouts(layouts, self._bucket_size, self._bucket_numel)
 
     def _create_buckets(self, layouts: Sequence[BucketLayout]) -> GradientBuckets:
         if self._bucket_numel is None:
@@ -432,7 +432,16 @@ class DDPHooks(GradientSyncHooks):
             self._moved_momentum.restore()
 
 
-class _ExchangeState(BucketExchange):
+def offloaded_layouts(
+    layouts: Sequence[BucketLayout], bucket_size: int | None, bucket_numel: int
+) -> list[BucketLayout]:
+    """Return the parameters of `layouts` in buckets of at most `bucket_numel` values, unless a tensor is larger."""
+    parameters = [parameter for layout in layouts for parameter in layout.parameters]
+    max_size = bucket_numel * min(parameter.element_size() for parameter in parameters)
+    return bucket_layouts(parameters[::-1], bucket_size, max_size)
+
+
+class ExchangeState(BucketExchange):
     """The state of a reducer and of the momenta that pass through it.
 
     Args:

@@ -1,4 +1,4 @@
-"""The buffers of `ddp:delay=1`: a step's gradients are exchanged during the next step, and applied at its end."""
+"""The buffers of a plain delay, as in `pipe_sgd`: gradients are exchanged during the next step, and applied after."""
 
 from __future__ import annotations
 

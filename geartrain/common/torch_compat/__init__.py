@@ -10,6 +10,7 @@ If one of these APIs changes, `tests/common/torch_compat/test_private_api.py` fa
 * `compiler`: code that `torch.compile` must skip.
 * `data_attribute`: writes to tensors that their version counters miss.
 * `modules`: module calls, operator schemas and FSDP units.
+* `optimizer_steps`: optimizer steps that no hook sees.
 * `introspection`: read-only access to the private state of operators, tensors and modules.
 """
 

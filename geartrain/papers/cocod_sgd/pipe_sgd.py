@@ -23,7 +23,7 @@ class PipeSGD(DDPPreset):
 
     Every gradient is applied exactly one step later. A task applies the last one at the end of training.
 
-    It is the preset `ddp:delay=1` with one bucket, and takes all options of `ddp`, as in `pipe_sgd:codec=int8`.
+    It takes all options of `ddp`, as in `pipe_sgd:codec=int8`. Unlike `ddp:delay=1`, it does not look ahead.
 
     Differs from the paper: workers are weighted by their sample counts, which is equivalent for equal batches; the
     paper's compression is a `codec`, and off by default; the delay also applies with a single worker.

@@ -52,7 +52,7 @@ class DDPCostModel(CostModel):
             if bucket_numel is not None:
                 bucket_cost = partial(self._offloaded_cost, bucket_cost, placement, bucket_numel)
                 blocking = not strategy.overlap
-        if strategy.delay:
+        if strategy.delay and not (strategy.looks_ahead and placement.num_workers == 1):
             cost = delayed_step_cost(
                 workload,
                 placement,
@@ -62,6 +62,7 @@ class DDPCostModel(CostModel):
                 bucket_size=strategy.bucket_size,
                 num_microbatches=strategy.num_microbatches,
                 includes_weighting=uses_reducer,
+                looks_ahead=strategy.looks_ahead,
                 bucket_numel=bucket_numel,
             )
             return with_commits(cost, placement)

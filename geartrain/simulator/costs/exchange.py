@@ -64,7 +64,8 @@ def reduction_cost(
     parts = options.exchange_parts
     parts.check_num_workers(workers)
     spec = meta_spec(shapes, dtype)
-    if isinstance(parts.exchange, AllToAll):  # It ignores the shapes, so more buckets share a profile.
+    is_unpadded = spec.padded_numel(parts.codec.tensor_multiple) == spec.numel
+    if isinstance(parts.exchange, AllToAll) and is_unpadded:  # It ignores the shapes, so more buckets share a profile.
         spec = meta_spec(((spec.numel,),), dtype)
     if (workers == 1 and not server_holds_model) or not spec.numel:
         return BucketCost(encode_time=0.0, comm_time=0.0, decode_time=0.0, sent=(Traffic(),) * placement.num_ranks)

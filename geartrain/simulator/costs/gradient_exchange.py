@@ -166,6 +166,7 @@ def delayed_step_cost(
     bucket_size: int | None,
     num_microbatches: int,
     includes_weighting: bool,
+    looks_ahead: bool,
     bucket_numel: int | None = None,
 ) -> Cost:
     """Estimate the cost of a step whose gradients are exchanged during the next one.
@@ -174,6 +175,7 @@ def delayed_step_cost(
 
     Args:
         includes_weighting: Whether `bucket_cost` includes the multiplication by the worker's weight.
+        looks_ahead: Whether t_c includes a provisional step; see `LookAheadHooks`.
         bucket_numel: The largest number of values in a bucket if the state is offloaded.
     """
     microbatches = cost_terms.split_microbatches(placement, batch, num_microbatches)
@@ -183,17 +185,27 @@ def delayed_step_cost(
         workload, placement, batch, compute_model, buckets=False, batch_sizes=last_sizes
     )
     # Copy into a flat tensor and out of the other one, tensor by tensor.
-    num_copies = 2 * len(workload.parameters)
-    copy_seconds = cost_terms.memory_bound_op_time(placement, 4, num_copies, workload, compute_model)
+    model_copies = 2.0
+    host_copies = 2
     in_flight_bytes = 2 * workload.gradient_bytes
     is_offloaded = bucket_numel is not None
+    if looks_ahead:
+        # Also keep the own gradients, save the weights in two stages, restore them, and copy the optimizer's state.
+        model_copies = (4 if is_offloaded else 6) + workload.optimizer_state
+        host_copies = 6
+    num_copies = round(model_copies * len(workload.parameters))
+    copy_seconds = cost_terms.memory_bound_op_time(placement, 2 * model_copies, num_copies, workload, compute_model)
     if is_offloaded:
-        copy_seconds += host_op_time([host_device_copy_cost(in_flight_bytes)], placement)
+        copy_seconds += host_op_time([host_device_copy_cost(host_copies * workload.gradient_bytes)], placement)
     step = compute.forward_backward + copy_seconds
     step += compute.update_after(copy_seconds, num_copies * compute.host_per_kernel)
     step += cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
 
     groups, _ = cost_terms.plan_buckets(workload, bucket_size, bucket_numel)
+    temporaries = 0
+    if looks_ahead:
+        step += compute.queued_update
+        temporaries = _provisional_step_bytes(workload, groups, is_offloaded=is_offloaded)
     estimate_time = make_time_estimator(placement, compute_model)
     cached_cost = cache(bucket_cost)
     buckets = []
@@ -221,7 +233,7 @@ def delayed_step_cost(
         workload,
         max(first_sizes),
         gradients="kept" if num_microbatches > 1 else "fresh",
-        post_backward_temporaries=max((bucket.scratch_bytes for bucket in buckets), default=0),
+        post_backward_temporaries=max([temporaries, *(bucket.scratch_bytes for bucket in buckets)]),
         in_flight=0 if is_offloaded else in_flight_bytes,
         payloads=sum(bucket.buffer_bytes for bucket in buckets),
         residual=sum(bucket.residual_bytes for bucket in buckets),
@@ -238,6 +250,17 @@ def delayed_step_cost(
         residual_bytes = sum(bucket.offloaded_bytes for bucket in buckets)
         cost = with_offloaded_memory(cost, placement, in_flight=in_flight_bytes, residual=residual_bytes)
     return with_server_memory(cost, placement, max((bucket.server_bytes for bucket in buckets), default=0))
+
+
+def _provisional_step_bytes(workload: Workload, groups: Sequence[Sequence[int]], *, is_offloaded: bool) -> int:
+    """Return the memory of a provisional step beyond that of the gradients. It copies one bucket at a time."""
+    largest = max(sum(workload.parameters[index].numel for index in group) for group in groups)
+    fraction = largest / sum(parameter.numel for parameter in workload.parameters)
+    update_bytes = 0 if workload.memory is None else workload.memory.update
+    nbytes = round(fraction * ((1 + workload.optimizer_state) * workload.gradient_bytes + update_bytes))
+    if is_offloaded:
+        return nbytes
+    return max(0, nbytes - workload.gradient_bytes)  # Its gradients are views of a buffer.
 
 
 def step_cost_for_bucket_assignment(

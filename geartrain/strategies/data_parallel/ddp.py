@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import IncompatibleComponents, StrategyError
@@ -64,6 +64,11 @@ class DDP(ExchangeOptions, WholeModelStrategy):
     `error_feedback`. An `aggregator` replaces the weighted sum. `top_k`, `gtop_k`, `powersgd`, `qsgd`, `terngrad` and
     `sign_sgd` are presets of these options.
 
+    With `delay=1`, workers look ahead. While the mean of a step is on the link, each computes its next gradient after a
+    provisional step with its own. It then undoes that step, and takes the real one with the mean, so all workers keep
+    one model and one optimizer state. The step before a scheduled evaluation or checkpoint waits for its own mean. This
+    follows SAPipe (Chen and others, 2022) and ACCO (Nabli and others, 2024).
+
     Differs from the paper: in the paper, Horovod fuses ready tensors within a time window; here the buckets are fixed
     before training. Of the exchanges, only the ring is in the paper.
 
@@ -75,8 +80,9 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         momentum_correction: apply SGD's momentum before compression, so that values which error feedback sends late
             get it too; with "top_k", as in Deep Gradient Compression; none: if there is momentum and error feedback,
             and no delay.
-        delay: 0, or 1: exchange the gradients during the whole next step, and apply them at its end. That halves the
-            highest stable learning rate, and takes two more copies of the gradients. A lost worker ends the run.
+        delay: 0, or 1: exchange the gradients during the whole next step, and apply them at its end. `ddp` looks
+            ahead meanwhile, which takes a second optimizer step. Presets use the stale gradients, which halves the
+            highest stable learning rate. Both take two more copies of the gradients. A lost worker ends the run.
         offload_state: with a codec, a `bucket_size` and over 4 million trained parameters, keep residuals in host
             memory, and exchange one bucket at a time, splitting large tensors. That needs under 2 bytes of device
             memory per parameter, but adds copies and latency.
@@ -94,7 +100,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
     time, t_b the backward time, and t_u the optimizer time.
 
     Use it first: its traffic does not grow with W. If latency dominates (many small buckets, distant machines), use
-    larger buckets. If bandwidth does, try `codec=bf16` or `codec=int8`. Batch-norm statistics stay local to each worker
+    larger buckets. If bandwidth does, try `codec=int8` or `codec=int4,delay=1`. Batch-norm statistics stay local
     unless the task sets `sync_batch_norm`. Parameters that no worker used are not updated; in your own loop they get a
     zero gradient unless you pass `skip_unused=True`. There, gradient accumulation is set with
     `attach(num_microbatches=...)`. Of an embedding with `sparse=True`, only the touched rows are sent, in an all-gather
@@ -114,6 +120,9 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         venue="arXiv 1909.02061",
         section="abstract; the analytical models are derived, the paper's own were not read",
     )
+
+    delay_looks_ahead: ClassVar[bool] = True
+    """False if `delay` only applies gradients late, as a paper's rule does."""
 
     overlap: bool = True
     bucket_size: Size | None = DEFAULT_BUCKET_SIZE
@@ -138,18 +147,27 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             )
 
     @property
+    def looks_ahead(self) -> bool:
+        """Whether gradients are computed at provisional weights while the previous ones are exchanged."""
+        return bool(self.delay) and self.delay_looks_ahead
+
+    @property
     def may_offload(self) -> bool:
         """Whether a model that is large enough keeps its state in host memory."""
         return self.offload_state and self.codec != "none" and self.bucket_size is not None
 
     @property
     def requirements(self) -> Requirements:
+        if self.looks_ahead:  # The provisional step needs the model's optimizer and its clipping.
+            return Requirements(attachable=True, whole_model=True)
         return Requirements(attachable=True, position_dependent=bool(self.delay) and not self.is_lossless)
 
     def check_task(self, task: Task, num_workers: int) -> None:
         import torch
 
-        if self.delay and task.autocast == torch.float16:
+        # With an aggregator, each worker has its own loss scale, and would skip other updates.
+        follows_loss_scale = self.looks_ahead and self.aggregator == "mean"
+        if self.delay and task.autocast == torch.float16 and not follows_loss_scale:
             raise StrategyError(f"{self} does not support float16 loss scaling; use autocast=torch.bfloat16")
 
     @property
@@ -207,7 +225,12 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         parts = self.exchange_parts
         momentum_correction = self.momentum_correction
         is_alone = ctx.num_workers == 1 and not ctx.members_can_change
-        if is_alone and sparse_rows is None and not self.delay:
+        if self.looks_ahead and not is_alone:
+            from geartrain.comm.gradients.look_ahead import LookAheadHooks
+
+            return LookAheadHooks(parts, ctx, loop, bucket_size=self.bucket_size, may_offload=self.may_offload)
+        has_plain_delay = bool(self.delay) and not self.looks_ahead  # Alone, a provisional step is the real one.
+        if is_alone and sparse_rows is None and not has_plain_delay:
             if not isinstance(loop, TaskLoop):
                 return NoOpHooks()
             # A task keeps its buckets, so that its step time is that of several workers minus communication.
@@ -220,7 +243,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             bucket_size=self.bucket_size,
             overlap=self.overlap,
             momentum_correction=momentum_correction,
-            delay=bool(self.delay),
+            delay=has_plain_delay,
             may_offload=self.may_offload and not is_alone,
             sparse_rows=sparse_rows,
         )

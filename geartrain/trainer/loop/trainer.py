@@ -32,6 +32,7 @@ from geartrain.core.adaptation import StrategyChange
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.context import AdapterFactory, Context
 from geartrain.core.elastic import RepeatStep
+from geartrain.core.hooks import LooksAhead
 from geartrain.core.optim.optimizer_step import OptimizerStep, collect_optimizers
 from geartrain.core.protocols import (
     PreparesData,
@@ -636,6 +637,7 @@ class _WorkerLoop:
         return self._work_source.get_work()
 
     def _step(self, work: Work) -> StepResult:
+        self._announce_pause(work.step)
         result = self._runner.run(work)
         self._work_source.finish_work()
         self._complete_before_pause(work.step)
@@ -664,6 +666,18 @@ class _WorkerLoop:
         if self._work_source.has_left:
             requested.add("preemption")
         return requested
+
+    def _announce_pause(self, step: int) -> None:
+        """Tell hooks that look ahead if the weights after `step` must contain its own update."""
+        worker = self._worker
+        if not isinstance(worker, HookedWorker) or not isinstance(worker.step_hooks, LooksAhead):
+            return
+        # Otherwise `finish` applies the last mean, with the same result.
+        task = self._trainer.task
+        follows_weights = task.after_step is not None or task.ema_decay is not None
+        ends_training = follows_weights and step + 1 == self._trainer.steps
+        if ends_training or self._reporter.evaluates(step) or self._checkpointer.is_scheduled_after(step):
+            worker.step_hooks.expect_pause()
 
     def _complete_before_pause(self, step: int) -> None:
         """Finish within `step` the work that would otherwise end during a pause after it, and so take no time."""

@@ -53,7 +53,7 @@ def test_the_median_of_rounded_gradients_is_applied_one_step_late():
             parameter.grad = gradient
         optimizer.step()
         late = [torch.stack(own).bfloat16().float().median(dim=0).values for own in zip(*gradients, strict=True)]
-    for result in train(SimulatedEngine(), parse("ddp:delay=1,codec=bf16,aggregator=median"), task, 3, steps=4):
+    for result in train(SimulatedEngine(), parse("pipe_sgd:codec=bf16,aggregator=median"), task, 3, steps=4):
         torch.testing.assert_close(result["weights"], [parameter.detach() for parameter in parameters])
 
 

@@ -367,7 +367,7 @@ def documented_payload_bytes(name, codec, sizes):
         "bf16": 2 * numel,
         "int8": 4 * math.ceil(numel / 256) + numel,
         "int2": 4 * math.ceil(numel / 128) + math.ceil(numel / 4),
-        "int4": 4 * math.ceil(numel / 128) + math.ceil(numel / 2),
+        "int4": 34 * sum(math.ceil(size / 64) for size in sizes),
         "top_k": 8 * k,
         "random_k": 4 * k,
         "low_rank": 4 * numel,  # of vectors

@@ -53,7 +53,7 @@ def round_in_blocks(x, largest):
 
 
 @pytest.mark.parametrize("background", [False, True])
-@pytest.mark.parametrize(("codec", "largest"), [("int8", 127), ("int4", 7)])
+@pytest.mark.parametrize(("codec", "largest"), [("int8", 127), ("int4,error_feedback=true", 7)])
 def test_all_to_all_rounds_each_value_and_then_the_sum(codec, largest, background):
     weights = [0.5, 0.125, 0.375]
     total = sum(round_in_blocks(weight * values_of(rank), largest) for rank, weight in enumerate(weights))

@@ -1,0 +1,414 @@
+"""The step hooks of `ddp:delay=1`, which hide the exchange behind the next step without using stale gradients.
+
+All workers keep the same weights w and optimizer state, which only ever see mean gradients. In step t, on worker i:
+
+    y_i    <- w after a provisional step with g_i(t-1)       the mean of g(t-1) is still on the link
+    g_i(t) <- the gradient at y_i; start to exchange it
+    w      <- the real step with the mean of g(t-1)          with the learning rate of step t-1
+
+The mean of the y_i is close to the weights of exact training. A step after `expect_pause` also waits for its own mean.
+Nothing is then in flight, and the state is that of `ddp` without a delay.
+
+Two buffers of the size of the gradients take turns. One is being exchanged. The spare one holds g_i(t-1) until the
+provisional step, and then w until the end of backward.
+
+Source: weight prediction in Chen and others, 2022 (SAPipe, NeurIPS) and in Nabli and others, 2024 (ACCO, arXiv
+2406.02613). Both are recalled.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from geartrain.comm.collectives.groups import new_worker_group
+from geartrain.comm.exchange.parts import ExchangeParts
+from geartrain.comm.exchange.reducer import Reducer, bucket_specs
+from geartrain.comm.gradients.ddp_hooks import ExchangeState, offloaded_layouts
+from geartrain.comm.gradients.model_buffer import ModelBuffer
+from geartrain.comm.offload_plan import offload_bucket_numel
+from geartrain.common.errors import StrategyError
+from geartrain.common.torch_compat import scale_tensors_in_place
+from geartrain.common.torch_compat.optimizer_steps import preserved_versions, step_without_hooks
+from geartrain.core.context import Context
+from geartrain.core.gradients.backward import match_parameter_strides, step_optimizer
+from geartrain.core.gradients.buckets import bucket_layouts, clear_unused_gradients, trainable_parameters
+from geartrain.core.gradients.finite import is_finite
+from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop, WorkerGroups
+from geartrain.core.membership import Members
+from geartrain.core.optim.provisional_step import (
+    GroupOptions,
+    allows_partial_steps,
+    earlier_options,
+    group_options,
+    step_provisionally,
+)
+
+_STATE_KEY = "look_ahead"
+
+
+@dataclass(frozen=True)
+class Clip:
+    """A call with which a user's loop has clipped its gradients.
+
+    Attributes:
+        indices: Of the clipped parameters, among the trainable ones.
+        norm_type: None if each value was clipped.
+    """
+
+    indices: list[int]
+    limit: float
+    norm_type: str | None
+
+
+@dataclass(eq=False, kw_only=True)
+class StepSettings:
+    """What is needed to apply the gradients of a step later.
+
+    Attributes:
+        loss_scale: The factor in this worker's gradients. Their mean has none.
+        unused: The indices of the parameters that had no gradient on this worker.
+        options: Those of each optimizer. Empty until it has stepped.
+        clips: In a user's loop. A task clips by itself.
+        has_overflowed: Whether a task's float16 gradients have overflowed on any worker.
+    """
+
+    loss_scale: float
+    unused: list[int]
+    options: list[GroupOptions]
+    clips: list[Clip] = field(default_factory=list)
+    has_overflowed: bool = False
+
+
+class _Spare(enum.Enum):
+    """What the spare buffer holds. The model has the provisional weights while it holds the shared ones."""
+
+    NOTHING = "nothing"
+    OWN_GRADIENTS = "own gradients"
+    SHARED_WEIGHTS = "shared weights"
+    PROVISIONAL_WEIGHTS = "provisional weights"
+
+
+class LookAheadHooks(StepHooks):
+    """Computes gradients at provisional weights while the previous ones are exchanged; see `LooksAhead`.
+
+    In a task, these hooks do everything. A user's loop takes the real steps itself, with the mean that it finds in
+    `.grad`, and `LookAheadLoop` connects it.
+
+    Args:
+        bucket_size: See `DDP`.
+        may_offload: Whether a large model keeps both buffers in host memory.
+
+    Attributes:
+        parameters: The trainable ones.
+        optimizers: The optimizers to step.
+        current: The step between the end of its backward pass and the end of its update. Otherwise None.
+        due: The step whose mean is in `.grad` during that time. None if that mean must not be applied.
+        is_blocking: Whether every step waits for its own mean.
+        is_updating: Whether these hooks are clipping gradients or stepping an optimizer right now.
+
+    Raises:
+        StrategyError: If the loop has `skip_unused`.
+    """
+
+    consumes_gradients = True
+
+    def __init__(
+        self, parts: ExchangeParts, ctx: Context, loop: TrainingLoop, *, bucket_size: int | None, may_offload: bool
+    ) -> None:
+        if loop.skip_unused:
+            raise StrategyError("a delay gives parameters that no rank used a gradient of zero; leave out skip_unused")
+        self._parts = parts
+        self._loop = loop
+        self.parameters = trainable_parameters(loop.model)
+        self.optimizers: Sequence[Optimizer] = [loop.optimizer]
+        self.current: StepSettings | None = None
+        self.due: StepSettings | None = None
+        self.is_blocking = False
+        self.is_updating = False
+
+        layouts = bucket_layouts(self.parameters, bucket_size)
+        bucket_numel = None
+        if may_offload:
+            bucket_numel = offload_bucket_numel(sum(layout.numel for layout in layouts))
+        if bucket_numel is None:
+            self._reducer = Reducer(parts, ctx, bucket_specs(layouts), background=True)
+        else:
+            from geartrain.comm.exchange.offloaded_reducer import OffloadedReducer
+
+            layouts = offloaded_layouts(layouts, bucket_size, bucket_numel)
+            self._reducer = OffloadedReducer(
+                parts, ctx, bucket_specs(layouts), bucket_numel=bucket_numel, values_on_host=True, background=True
+            )
+        self._exchange_state = ExchangeState(self._reducer, None, is_saved=not parts.is_lossless)
+        # On a group of their own, so that the loop's collectives do not queue behind the gradients in flight.
+        group = ctx.workers if parts.exchange.uses_server else new_worker_group(ctx)
+        self._members = Members(group=group, nodes=ctx.nodes[: ctx.num_workers])
+
+        self._buckets = [layout.parameters for layout in layouts]
+        self._exchanged = ModelBuffer(layouts, is_on_host=bucket_numel is not None)
+        self._spare = ModelBuffer(layouts, is_on_host=bucket_numel is not None)
+        self._spare_content = _Spare.NOTHING
+        self._in_flight: StepSettings | None = None  # the step whose mean `_exchanged` will hold
+        self._expects_pause = False
+
+    @property
+    def has_equal_replicas(self) -> bool:
+        return True
+
+    @property
+    def in_flight(self) -> StepSettings | None:
+        """The step whose mean has not been applied or handed to the loop."""
+        return self._in_flight
+
+    def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
+        if self._parts.aggregator is not None:  # It needs each worker's own mean.
+            return None
+        if self._parts.exchange.uses_server:
+            return ctx.group(range(ctx.num_workers))
+        return ctx.workers
+
+    # --- provisional weights ---
+
+    def before_forward(self) -> None:
+        self.use_provisional_weights()
+
+    def use_provisional_weights(self) -> None:
+        """Give the model the weights for the next gradients. This does nothing before the last step has ended."""
+        if self.current is not None:
+            return
+        if self._spare_content is _Spare.OWN_GRADIENTS:
+            self._take_provisional_step()
+        elif self._spare_content is _Spare.PROVISIONAL_WEIGHTS:
+            self._spare.swap_with_weights()
+            self._spare_content = _Spare.SHARED_WEIGHTS
+
+    def use_shared_weights(self) -> None:
+        """Give the model the weights that all workers have, until `use_provisional_weights`."""
+        if self._spare_content is _Spare.SHARED_WEIGHTS:
+            self._spare.swap_with_weights()
+            self._spare_content = _Spare.PROVISIONAL_WEIGHTS
+
+    def _forget_provisional_weights(self) -> None:
+        if self._spare_content is _Spare.SHARED_WEIGHTS:
+            self._spare.copy_to_weights()
+        self._spare_content = _Spare.NOTHING
+
+    def _take_provisional_step(self) -> None:
+        step = self._in_flight
+        assert step is not None, "the spare buffer has its gradients"
+        self._spare_content = _Spare.NOTHING
+        with self._updating_with(self._spare, step), preserved_versions(self.parameters):
+            if not self._prepare_gradients(step, step.loss_scale):
+                return
+            gradients = {parameter: parameter.grad for parameter in self.parameters}
+            for parameter in self.parameters:
+                parameter.grad = None
+            # Bucket by bucket, so that only a part of the weights and of the optimizer's state exists twice.
+            buckets = self._buckets
+            if not all(allows_partial_steps(optimizer) for optimizer in self.optimizers):
+                buckets = [tuple(self.parameters)]
+            for bucket in buckets:
+                for parameter in bucket:
+                    parameter.grad = gradients.pop(parameter)
+                self._step_bucket_provisionally(bucket)
+            self._spare_content = _Spare.SHARED_WEIGHTS
+
+    def _step_bucket_provisionally(self, bucket: Sequence[nn.Parameter]) -> None:
+        shared_weights = [parameter.detach().clone() for parameter in bucket]
+        for optimizer in self.optimizers:
+            step_provisionally(optimizer, self._loop.model, set(bucket))
+        for parameter, weights in zip(bucket, shared_weights, strict=True):
+            parameter.grad = None
+            self._spare.store(parameter, weights)
+
+    # --- updates ---
+
+    @contextmanager
+    def _updating_with(self, buffer: ModelBuffer, step: StepSettings) -> Iterator[None]:
+        """Within this block, `buffer` provides the gradients, and the optimizers have the options of `step`."""
+        loop_gradients = [parameter.grad for parameter in self.parameters]
+        self.is_updating = True
+        try:
+            with ExitStack() as stack:
+                stack.enter_context(torch.no_grad())
+                device_type = self.parameters[0].device.type
+                if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
+                    stack.enter_context(torch.autocast(device_type, enabled=False))
+                for optimizer, options in zip(self.optimizers, step.options, strict=True):
+                    stack.enter_context(earlier_options(optimizer, options))
+                buffer.lend_as_gradients()
+                yield
+        finally:
+            self.is_updating = False
+            for parameter, gradient in zip(self.parameters, loop_gradients, strict=True):
+                parameter.grad = gradient
+
+    def _prepare_gradients(self, step: StepSettings, loss_scale: float = 1.0) -> bool:
+        """Treat `.grad` as the loop treats it between backward and the update. Return whether that takes place."""
+        if isinstance(self._loop, TaskLoop):
+            if step.has_overflowed:
+                return False
+            clear_unused_gradients([self.parameters[index] for index in step.unused])
+            self._loop.clip_gradients()
+            return True
+        gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
+        if loss_scale != 1:
+            scale_tensors_in_place(gradients, 1 / loss_scale)
+        if not gradients[0].is_meta and not is_finite(gradients):  # a gradient scaler would skip the update
+            return False
+        for clip in step.clips:
+            parameters = [self.parameters[index] for index in clip.indices]
+            if clip.norm_type is None:
+                nn.utils.clip_grad_value_(parameters, clip.limit)
+            else:
+                nn.utils.clip_grad_norm_(parameters, clip.limit, float(clip.norm_type))
+        return True
+
+    def _apply_mean(self, buffer: ModelBuffer, step: StepSettings) -> None:
+        """Take a real step in addition to those of the loop."""
+        with self._updating_with(buffer, step):
+            if not self._prepare_gradients(step):
+                return
+            for optimizer in self.optimizers:
+                if isinstance(self._loop, TaskLoop):
+                    step_optimizer(optimizer)
+                else:  # The loop's hooks run once for each of its own steps.
+                    match_parameter_strides(optimizer)
+                    step_without_hooks(optimizer)
+
+    def expect_pause(self) -> None:
+        """See `LooksAhead`."""
+        self._expects_pause = True
+
+    @torch.no_grad()
+    def after_backward(self) -> None:
+        self._forget_provisional_weights()
+        previous = self._in_flight
+        self.current = StepSettings(
+            loss_scale=self._loop.loss_scale(),
+            unused=[index for index, parameter in enumerate(self.parameters) if parameter.grad is None],
+            options=[[] for _ in self.optimizers],
+        )
+        self._spare.copy_from_gradients()
+        self.wait_for_transfers()
+        # Start before anything else, so that the link is idle for as short a time as possible.
+        self._exchanged, self._spare = self._spare, self._exchanged
+        weight = self._loop.batch_weight()
+        for index, flat in enumerate(self._exchanged.flats):
+            self._reducer.start(index, flat, weight, self._members, applied_weight=self.current.loss_scale)
+
+        if self._expects_pause or self.is_blocking:
+            self._wait_for_own_mean(previous)
+        else:
+            # Without a `previous` step, a user's loop gets the last mean that was applied, or zeros, and its update is
+            # left out. That is how its scaler learns of an overflow in a mean that it has not seen.
+            self._spare.swap_with_gradients()
+            self._spare_content = _Spare.OWN_GRADIENTS
+            self._in_flight = self.current
+            self.due = previous
+        if self.current.loss_scale != 1:
+            gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
+            scale_tensors_in_place(gradients, self.current.loss_scale)
+
+    def _wait_for_own_mean(self, previous: StepSettings | None) -> None:
+        for parameter in self.parameters:
+            parameter.grad = None
+        if previous is not None and not self.is_blocking:
+            self._apply_mean(self._spare, previous)
+        self.wait_for_transfers()
+        if previous is not None and self.is_blocking:
+            # Only the loop knows how to treat a mean; see `LookAheadLoop`. So it gets the last two in one step.
+            for flat, earlier in zip(self._exchanged.flats, self._spare.flats, strict=True):
+                flat.add_(earlier)
+        self._exchanged.copy_to_gradients()
+        if not isinstance(self._loop, TaskLoop) and not self.is_blocking:
+            for flat in self._exchanged.flats:
+                flat.nan_to_num_(0, 0, 0)  # The loop sees this mean again, and an overflow must count only once.
+        self._expects_pause = False
+        self._in_flight = None
+        self.due = self.current
+
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        assert isinstance(self._loop, TaskLoop), "a user's loop steps by itself"
+        assert self.current is not None, "backward has ended"
+        optimizer = self._loop.optimizer
+        self.current.has_overflowed = self._loop.has_overflowed()
+        if self.due is not None and self._prepare_gradients(self.due):
+            with earlier_options(optimizer, self.due.options[0]):
+                step_optimizer(optimizer)
+        self.current.options = [group_options(optimizer)]
+
+    def after_step(self) -> None:
+        self.current = None
+        self.due = None
+
+    def apply_last_mean(self) -> None:
+        """Wait for the mean in flight and apply it, unless the loop is between a backward pass and its update."""
+        if self.current is not None:
+            return
+        self._forget_provisional_weights()
+        self.wait_for_transfers()
+        if self._in_flight is not None:
+            self._apply_mean(self._exchanged, self._in_flight)
+            self._in_flight = None
+
+    def discard_last_mean(self) -> None:
+        """Forget the step in flight, because the weights that it belongs to have been replaced."""
+        self._forget_provisional_weights()
+        self.wait_for_transfers()
+        for flat in self._exchanged.flats:
+            flat.zero_()
+        self._in_flight = None
+
+    def wait_for_transfers(self) -> None:
+        self._reducer.wait()
+        if not isinstance(self._loop, TaskLoop):  # a task removes overflows before the exchange
+            self._reducer.clear_residuals_after_overflow(self._exchanged.flats)
+
+    def finish(self) -> None:
+        if self.current is not None and self.due is not None and self.due is not self.current:
+            self.current.clips = self.due.clips  # The loop has ended between a backward pass and its update.
+        self.after_step()
+        self.apply_last_mean()
+
+    def close(self) -> None:
+        self._forget_provisional_weights()
+        self._reducer.close()
+
+    # --- state ---
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of `ddp`, and any step in flight. Saving it does not change the training."""
+        self.use_shared_weights()
+        self.wait_for_transfers()
+        state = self._exchange_state.state_dict()
+        if self._in_flight is None and not self.is_blocking:
+            return state
+        saved: dict[str, Any] = {"is_blocking": self.is_blocking}
+        if self._in_flight is not None:
+            saved["step"] = {**vars(self._in_flight), "clips": [vars(clip) for clip in self._in_flight.clips]}
+            saved["mean"] = self._exchanged.flats
+            saved["spare"] = self._spare.saved_flats()
+            saved["spare_content"] = self._spare_content.value
+        return {**state, _STATE_KEY: saved}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.discard_last_mean()
+        self._exchange_state.load_state_dict(state)
+        saved = state.get(_STATE_KEY, {})
+        self.is_blocking = self.is_blocking or saved.get("is_blocking", False)
+        if "step" in saved:
+            clips = [Clip(**clip) for clip in saved["step"]["clips"]]
+            self._in_flight = StepSettings(**{**saved["step"], "clips": clips})
+            self._exchanged.load_flats(saved["mean"])
+            self._spare.load_flats(saved["spare"])
+            self._spare_content = _Spare(saved["spare_content"])
