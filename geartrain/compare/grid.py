@@ -198,9 +198,8 @@ class Grid:
     def _job(self, run: Run, options: RunOptions) -> Job:
         if run.batch in self.evaluation_intervals:
             options = replace(options, evaluate_every=self.evaluation_intervals[run.batch])
+        options = replace(options, is_tuned=bool(self.run_lr_scales))
         setup = describe_compared_run(run, options, self.engines)
-        if self.run_lr_scales:
-            setup = setup.model_copy(update={"is_tuned": True})
         options = replace(options, name=folder_name(setup))
         if options.out is not None:
             options = replace(options, out=options.out / options.name)

@@ -61,6 +61,7 @@ def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory)
         "strategy": ONE_WORKER if options.is_one_worker else setup.strategy,
         "warmup_steps": warmup_steps,
         "batch_varies": options.batch_varies,
+        "is_tuned": options.is_tuned,
         "given_steps": options.given_steps or 0,
         "schedule_steps": options.schedule_steps,
     }

@@ -34,7 +34,7 @@ class RunOptions(TrainingOptions):
         name: Tells the run from the others of its comparison, or of `train_many`.
         keep_model: Collect the model at the end, and save it if there is a folder.
         seed_varies: Whether a comparison repeats the run with other seeds.
-        batch_varies, given_steps, schedule_steps: See `RunSetup`.
+        batch_varies, is_tuned, given_steps, schedule_steps: See `RunSetup`.
         is_one_worker: Whether a comparison has added the run to see if more workers are faster; see `ONE_WORKER`.
         count_evaluation, target_loss, target_metric: The options of a comparison that have these names.
     """
@@ -50,6 +50,7 @@ class RunOptions(TrainingOptions):
 
     seed_varies: bool = False
     batch_varies: bool = False
+    is_tuned: bool = False
     given_steps: int | None = None
     schedule_steps: int | None = None
     is_one_worker: bool = False
