@@ -83,9 +83,9 @@ def compare_strategies() -> gt.Comparison:
         strategies=["parameter_server", "peer_to_peer", "ddp:exchange=ring", "gear"],
         cluster=CLUSTER,
         workers=4,
-        batch=16,  # one worker is fastest with this batch; a larger one would flatter the cluster
         target_metric=0.9,
-        seeds=3,
+        seeds=2,
+        one_worker_budget=0.5,  # enough to find that one worker needs a much smaller batch
         out=OUT / "compare",
         overwrite=True,
     )

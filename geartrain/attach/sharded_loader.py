@@ -197,6 +197,7 @@ class ShardedLoader:
             driver.note_loaded_step(ends_epoch=ends_epoch)
             driver.on_step_end = partial(self._advance, samples)
             ticket = driver.num_ended_steps
+            driver.dispatcher.on_batch(is_last=ends_epoch)
             yield LoadedStep(
                 epoch=epoch,
                 index=position.index,

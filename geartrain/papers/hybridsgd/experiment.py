@@ -16,8 +16,11 @@ import numpy as np
 from torch import nn
 
 from geartrain.papers.hybridsgd.method import HybridSGD
-from geartrain.papers.shared.checks import claimed, gain, speedups
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
+from geartrain.papers.shared.estimates import (
+    ratio,
+    speedups,
+)
 from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff
@@ -138,37 +141,27 @@ def run(lab: Lab) -> Findings:
     bars[f"FedAvg, {best_fedavg} workers"] = fmean(fedavg[best_fedavg])
     in_node = replace(job, workers=lab.pick(short=4, default=SIMULATED_WORKERS))
     most = replica_counts[-1]
+    over_fedavg = speedups(fedavg[best_fedavg], hybrid[best])
+    fewer_epochs = speedups(epochs[most], epochs[several[0]])  # 4 x 8 is the best grid of 32 workers in figure 9.
+    today = find_payoff(
+        lab,
+        job,
+        "HybridSGD",
+        Timed("hybridsgd", partial(step_time, best)),
+        "latency",
+        measure=outcome.measure,
+        sample_ratios=speedups(epochs[1], epochs[best]),
+        # With one replica, any number of workers gives the iterates of exact SGD.
+        baselines=[Timed("s-step SGD", partial(step_time, 1))],
+    )
     return Findings(
-        checks=[
-            claimed(
-                "speed",
-                gain("speedup over s-step SGD in predicted time to the loss", speedups(hybrid[1], hybrid[best]), 5.3),
-            ),
-            claimed(
-                "speed",
-                gain(
-                    "speedup over FedAvg in predicted time to the loss",
-                    speedups(fedavg[best_fedavg], hybrid[best]),
-                    121,
-                ),
-            ),
-            # 4 x 8 is the best grid of 32 workers in figure 9.
-            gain(
-                f"epochs of FedAvg over those of 4 replicas, on {most} workers",
-                speedups(epochs[most], epochs[several[0]]),
-                None,
-            ),
+        basis="predicted",
+        headline=ratio("speedup over s-step SGD in predicted time to the loss", speedups(hybrid[1], hybrid[best]), 5.3),
+        baseline=ratio("FedAvg", speedups(hybrid[1], fedavg[best_fedavg])),
+        others=[
+            ratio("speedup over FedAvg in predicted time to the loss", over_fedavg, 121),
+            ratio(f"epochs of FedAvg over those of 4 replicas, on {most} workers", fewer_epochs),
         ],
-        today=find_payoff(
-            lab,
-            job,
-            {"HybridSGD": Timed("hybridsgd", partial(step_time, best))},
-            "latency",
-            measure=outcome.measure,
-            sample_ratios=speedups(epochs[1], epochs[best]),
-            # With one replica, any number of workers gives the iterates of exact SGD.
-            baselines=[Timed("s-step SGD", partial(step_time, 1))],
-        ),
-        tables=[*outcome.tables(), _test_prediction(lab, url, (1, best), in_node)],
-        plots=[BarPlot("Time to the target loss", ChartAxis(title="time", quantity="time"), bars)],
+        tables=[*outcome.tables(), _test_prediction(lab, url, (1, best), in_node), today.table],
+        plots=[BarPlot("Time to the target loss", ChartAxis(title="time", quantity="time"), bars), today.plot],
     )

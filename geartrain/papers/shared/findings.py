@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from statistics import fmean
-from typing import Literal, get_args
+from typing import Literal
 
-from geartrain.papers.shared.checks import ClaimCheck, Effect, Measurement, format_ratios
-from geartrain.reports.charts import ChartAxis, display_unit
+from geartrain.papers.shared.estimates import PaperEstimate
+from geartrain.reports.charts import ChartAxis
 
 Topic = Literal[
     "data parallelism",
@@ -22,6 +21,13 @@ Topic = Literal[
     "performance studies and surveys",
 ]
 
+Basis = Literal["measured", "simulated", "predicted"]
+"""Where a number comes from.
+
+A measured one is counted or timed in real training. For a simulated one, real training gives the steps, and the
+simulator their time. A predicted one follows from our cost model: nothing is trained, or formulas give the step time.
+"""
+
 
 @dataclass(frozen=True, kw_only=True)
 class PaperSetting:
@@ -30,6 +36,7 @@ class PaperSetting:
     Attributes:
         short_title: What people call it, such as "CoCoD-SGD".
         citation: Authors, title, year, venue and arXiv number.
+        implemented: What of the paper geartrain has, as a noun phrase.
         strategies: The names of the strategies that implement it.
         claim, claim_source: The headline claim, and where the authors make it, such as "the abstract".
         trained: What is really trained, or None if nothing is.
@@ -38,12 +45,14 @@ class PaperSetting:
         assumed: What we chose because we could not read it, or could not afford it.
         differences: How our implementation differs from the paper's.
         based_on: The parts of the paper and of its code that we read.
-        guessed_setting: Whether we recalled or chose the models, the cluster or the baselines.
+        setting: Whose models, cluster and baselines the experiment has.
+        outside_code: Whose code ours matches, and which part of it. The paper's tests compare it with their outputs.
     """
 
     short_title: str
     citation: str
     topic: Topic
+    implemented: str
     strategies: tuple[str, ...]
     claim: str
     claim_source: str
@@ -52,86 +61,9 @@ class PaperSetting:
     assumed: str
     differences: str
     based_on: str
-    guessed_setting: bool
-    real_speed: str | None = None
-
-
-@dataclass(frozen=True, kw_only=True)
-class Payoff:
-    """Where a method is faster, along the quantity on the x axis of `plot`. Its values are in SI units.
-
-    Attributes:
-        setting: The value in the experiment's own setting.
-        baselines: The fastest baseline at each tried value, in rising order.
-        faster: The ranges in which the method is faster. They end at break-even points, or with the sweep.
-    """
-
-    method: str
-    setting: float
-    baselines: Sequence[tuple[float, str]]
-    faster: Sequence[tuple[float, float]]
-    plot: LinePlot
-
-    def format_value(self, value: float) -> str:
-        """Return a value of the quantity with two digits and its unit."""
-        size, unit = display_unit(self.plot.x.quantity, value)
-        digits = float(f"{value / size:.2g}")
-        return f"{digits:g} {unit}" if unit else f"{digits:g}x"
-
-    @property
-    def ranges_text(self) -> str:
-        """Where the method is faster, like "below 3.1 Gbit/s", "throughout" or "nowhere"."""
-        parts = []
-        for low, high in self.faster:
-            limits = []
-            if low > self.baselines[0][0]:
-                limits.append(f"above {self.format_value(low)}")
-            if high < self.baselines[-1][0]:
-                limits.append(f"below {self.format_value(high)}")
-            parts.append(" and ".join(limits) or "throughout")
-        return ", and ".join(parts) or "nowhere"
-
-
-@dataclass(frozen=True, kw_only=True)
-class TodayComparison:
-    """A method that cannot run the leaderboard's jobs, against what people run today on a job of its own.
-
-    Create it with `find_payoff` or `against_today`.
-
-    Attributes:
-        baseline: What people run, with its options.
-        measure: What is compared, such as "time to 87 % accuracy".
-        speedup: The mean over the seeds; below 1 if the baseline is faster. None if one of them missed the target.
-        text: The speedup with its range, as text.
-        payoff: The comparison on other clusters. None if the method does not depend on one.
-    """
-
-    baseline: str
-    measure: str
-    speedup: float | None
-    text: str
-    payoff: Payoff | None = None
-
-    def as_table(self) -> ResultTable:
-        """Return the speedup and, if the cluster was varied, the range in which the method is faster."""
-        rows = [["baseline", self.baseline], [f"speedup in {self.measure}", self.text]]
-        payoff = self.payoff
-        if payoff is not None:
-            quantity = payoff.plot.x.title
-            lowest = payoff.format_value(payoff.baselines[0][0])
-            highest = payoff.format_value(payoff.baselines[-1][0])
-            rows.insert(0, ["method", payoff.method])
-            rows.append([quantity, payoff.format_value(payoff.setting)])
-            rows.append(["range tested", f"{lowest} to {highest}"])
-            rows.append(["faster than the baseline", payoff.ranges_text])
-        return ResultTable("Comparison with common practice", ["quantity", "value"], rows)
-
-
-def against_today(baseline: str, measure: str, ratios: Measurement) -> TodayComparison:
-    """Describe the speedups of the paper's method over `baseline`."""
-    values = list(ratios) if isinstance(ratios, Sequence) else [ratios]
-    speedup = fmean(values) if all(0 < value < math.inf for value in values) else None
-    return TodayComparison(baseline=baseline, measure=measure, speedup=speedup, text=format_ratios(ratios))
+    setting: Literal["the paper's", "recalled or chosen by us"]
+    real_speed: str | None
+    outside_code: str | None
 
 
 @dataclass(frozen=True)
@@ -183,32 +115,26 @@ class Findings:
     """The results of an experiment.
 
     Attributes:
-        checks: The paper's results, against its own baselines. Those that are `claimed` decide the effect.
-        today: For a method that is not on the leaderboard, the comparison with what people run today.
-        tables: The measurements behind the checks.
+        basis: That of the headline, or else of the figure.
+        headline: The main result, against the paper's own baseline. None for a survey or a study, which has its figure.
+        baseline: The same quantity for the nearest simple method, after which it is named.
+        others: The paper's other results, such as the quality that it promises.
+        tables: The values behind the estimates.
         plots: The panels of the figure, from top to bottom.
     """
 
-    checks: Sequence[ClaimCheck]
-    today: TodayComparison | None = None
+    basis: Basis
+    headline: PaperEstimate | None = None
+    baseline: PaperEstimate | None = None
+    others: Sequence[PaperEstimate]
     tables: Sequence[ResultTable]
     plots: Sequence[LinePlot | BarPlot]
 
     def __post_init__(self) -> None:
-        if not self.claimed_checks:
-            raise ValueError('no check tests the headline claim; mark each that does, like claimed("speed", check)')
+        if (self.headline is None) != (self.baseline is None):
+            raise ValueError("give both a headline and its nearest simple baseline, or neither for a study")
 
     @property
-    def claimed_checks(self) -> list[ClaimCheck]:
-        """The checks that test the headline claim."""
-        return [check for check in self.checks if check.part is not None]
-
-    @property
-    def weakest_check(self) -> ClaimCheck:
-        """The first of `claimed_checks` with the weakest effect, which is that of the whole claim."""
-        return max(self.claimed_checks, key=lambda check: get_args(Effect).index(check.effect))
-
-    @property
-    def seeds(self) -> int:
-        """The fewest seeds behind a part of the claim that depends on any, or else 0."""
-        return min((check.seeds for check in self.claimed_checks if check.seeds), default=0)
+    def estimates(self) -> list[PaperEstimate]:
+        """The headline, if there is one, and the other results."""
+        return [self.headline, *self.others] if self.headline else list(self.others)

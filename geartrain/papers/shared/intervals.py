@@ -9,6 +9,9 @@ from statistics import fmean, variance
 
 CONFIDENCE = 0.95
 
+MIN_GAIN = 1.05
+"""On the leaderboard, a smaller speedup counts as a tie."""
+
 
 @dataclass(frozen=True)
 class Interval:

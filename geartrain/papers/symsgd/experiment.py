@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from geartrain.papers.shared.checks import claimed, gain, needs_hardware
 from geartrain.papers.shared.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
-from geartrain.papers.shared.findings import Findings, TodayComparison
+from geartrain.papers.shared.estimates import ratio, unmeasured
+from geartrain.papers.shared.findings import Findings
 from geartrain.papers.shared.lab import FullSizeJob, Lab
-from geartrain.papers.shared.payoff import find_payoff
+from geartrain.papers.shared.payoff import Payoff, find_payoff
 from geartrain.papers.shared.recipe import Method, Outcome, PaperRecipe, Sources, is_as_accurate, run_recipe
 from geartrain.papers.shared.sparse_linear.libsvm import load_package_word_counts
 from geartrain.papers.shared.sparse_linear.task import SparseLinearTask
@@ -52,7 +52,7 @@ def run(lab: Lab) -> Findings:
     epochs = lab.pick(short=1, default=5)
     speedups = {}
     outcomes = {}
-    parity_checks = []
+    accuracies = []
     tables = []
     plots = []
     for name in lab.pick(short=["packages"], default=["packages", "Fashion-MNIST"]):
@@ -81,31 +81,30 @@ def run(lab: Lab) -> Findings:
             is_accurate = is_as_accurate(outcome.runs[label], outcome.runs["sequential"])
             speedups[name, label] = outcome.step_times["sequential"] / outcome.step_times[label] if is_accurate else 0.0
         for label, setting in (("default period", "the default period"), ("asynchronous", "asynchronous updates")):
-            check = outcome.check_accuracy(label, "sequential")
-            parity_checks.append(replace(check, name=f"accuracy with {setting}, {name}"))
+            accuracy = outcome.quality(label, "sequential")
+            accuracies.append(replace(accuracy, name=f"accuracy with {setting}, {name}"))
         tables += outcome.tables()
         plots.append(outcome.plot())
 
     best_task, best_period = max(speedups, key=speedups.__getitem__)
     best_asynchronous = max(speedups[name, "asynchronous"] for name in outcomes)
+    today = _find_payoff(lab, outcomes[best_task], best_period)
     return Findings(
-        checks=[
-            claimed(
-                "speed",
-                gain("best speedup of an epoch, at the final accuracy of sequential SGD", max(speedups.values()), 11),
-            ),
-            claimed("accuracy", outcomes[best_task].check_accuracy(best_period, "sequential")),
-            gain("best speedup of the asynchronous algorithm, at that accuracy", best_asynchronous, 11),
-            *parity_checks,
-            needs_hardware("speedup over HOGWILD!", "2.2x", "16 real cores"),
+        basis="simulated",
+        headline=ratio("best speedup of an epoch, at the final accuracy of sequential SGD", max(speedups.values()), 11),
+        baseline=ratio(today.baseline, max(speedups.values()) / today.speedup),
+        others=[
+            outcomes[best_task].quality(best_period, "sequential"),
+            ratio("best speedup of the asynchronous algorithm, at that accuracy", best_asynchronous, 11),
+            *accuracies,
+            unmeasured("speedup over HOGWILD!", "2.2x", "16 real cores"),
         ],
-        today=_find_payoff(lab, outcomes[best_task], best_period),
-        tables=tables,
-        plots=plots,
+        tables=[*tables, today.table],
+        plots=[*plots, today.plot],
     )
 
 
-def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> TodayComparison:
+def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> Payoff:
     """Compare the method `name` with s-step SGD, which has the iterates of sequential SGD, and with that itself."""
     recipe = outcome.recipe
     task = recipe.task.with_lr_scale(outcome.runs[name].lr_scale)  # the default period depends on the learning rate
@@ -117,4 +116,4 @@ def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> TodayComparison:
         Timed("s-step SGD", lambda job: s_step.step_time(replace(job, batch=few)) * job.batch / few),
         Timed("sequential SGD on one of them", lambda job: outcome.step_times["sequential"]),
     ]
-    return find_payoff(lab, job, {"SymSGD": ours}, "bandwidth", measure=f"time for {recipe.title}", baselines=baselines)
+    return find_payoff(lab, job, "SymSGD", ours, "bandwidth", measure=f"time for {recipe.title}", baselines=baselines)
