@@ -267,7 +267,7 @@ class JobRecord(Message):
         end_step: The steps after which the main node has begun to end the job, if it has.
         members: The nodes that take part in the round. The main node is the first.
         joining: The nodes for which the members pause, so that they can download the state.
-        standby: Why a node must wait outside the job for now, by its ID.
+        standby: Why a node must wait outside the job for now, by its ID. A member first completes its step.
         evicted: Why a node must leave for good, by its ID.
         reports: The acknowledgements of the last commit, by node ID.
         local_positions: The last committed `Report.local_position` of each `Member.data_id`.

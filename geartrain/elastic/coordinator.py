@@ -97,6 +97,7 @@ class Coordinator(RoundProtocol):
         self._recent_norms = deque[float](maxlen=_RECENT_ROUNDS)
         self._wait = _Wait()
         self._is_paused = False
+        self._computing_seconds = 0.0
         # Readings of the stopwatch.
         self._last_tick = 0.0
         self._last_connected = 0.0
@@ -123,6 +124,7 @@ class Coordinator(RoundProtocol):
         with self._lock:
             self._update()
             self._raise_if_failed()
+            self._remove_members_on_standby()
             action: StepAction
             if self.latest.is_finished:
                 action = self._poll_end()
@@ -171,11 +173,11 @@ class Coordinator(RoundProtocol):
 
     def _num_nodes(self) -> int:
         """Count the members, the joining nodes, and those that stand by without being late."""
-        record = self.latest
-        standby = [
-            node_id for node_id, reason in record.standby.items() if reason != "late" and self._is_alive(node_id)
-        ]
-        return len(record.members) + len(record.joining) + len(standby)
+        node_ids = {node.id for node in (*self.latest.members, *self.latest.joining)}
+        for node_id, reason in self.latest.standby.items():
+            if reason != "late" and self._is_alive(node_id):
+                node_ids.add(node_id)
+        return len(node_ids)
 
     def _wait_for_nodes(self) -> None:
         record = self.latest
@@ -250,6 +252,7 @@ class Coordinator(RoundProtocol):
             self.abandon_round()
             self._update()
             self._raise_if_failed()
+            self._remove_members_on_standby()
             if self.latest.is_finished or share not in (None, self.latest.share(self.node.id, self.step)):
                 return "drop out"
             self._round = RoundStatus(id=self.latest.round_id, purpose=purpose)
@@ -324,22 +327,34 @@ class Coordinator(RoundProtocol):
         return self._with_joining(record.replace(phase=JobPhase.FINISHED, standby={}), states)
 
     def _with_standby(self, record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
-        """Take out the members that the others can do without, so that no exchange depends on them."""
+        """Put the members that the others can do without on standby, so that no exchange depends on them.
+
+        They stay members until the step is complete, since that may have further rounds.
+        """
         now = self._stopwatch.seconds
+        if record.spec.batch is None or record.end_step is not None:
+            return record
         for member in record.members[1:]:
-            if record.spec.batch is None or member.local_samples is not None or record.end_step is not None:
+            if member.local_samples is not None or member.id in record.standby:
                 continue
             is_idle = self._standby.note_share(member.id, bool(member.share or member.next_share), now)
             requested_steps = reports[member.id].standby_steps
             if requested_steps:
-                others = rules.assign_shares(record.without(member.id))
-                if sum(len(other.share) for other in others.members) == record.spec.batch:
+                proposed = rules.assign_shares(_on_standby(record, member, "requested"))
+                if sum(len(other.share) for other in proposed.members) == record.spec.batch:
                     self._standby.add_requested(member.id, record.step + requested_steps)
-                    record = _on_standby(others, member, "requested")
+                    record = proposed
             elif is_idle and sum(bool(other.share) for other in record.members) >= self._min_nodes:
                 self._standby.add_slow(member.id, record.step, now)
-                record = _on_standby(record.without(member.id), member, "slow")
+                record = _on_standby(record, member, "slow")
         return record
+
+    def _remove_members_on_standby(self) -> None:
+        """If a delayed round is always open, they instead complete it early, and then say that they stand by."""
+        if self.step >= self.latest.step and not self._is_round_open:
+            for member in self.latest.members[1:]:
+                if member.id in self.latest.standby:
+                    self._cancel_round(self.latest.without(member.id))
 
     # --- deadlines ----------------------------------------------------------------------------------------------------
 
@@ -349,7 +364,9 @@ class Coordinator(RoundProtocol):
             elapsed = self._stopwatch.seconds - self._last_tick
             self._last_tick = self._stopwatch.seconds
             awaited = self._awaited_nodes()
-            if awaited and activity is not Activity.COMPUTING:
+            if activity is Activity.COMPUTING:
+                self._computing_seconds += elapsed
+            elif awaited:
                 self._check_deadline(awaited, activity, elapsed)
 
             waiting_for = None
@@ -382,7 +399,7 @@ class Coordinator(RoundProtocol):
         wait.late_seconds += elapsed
         if Activity.BUSY in (activity, *map(self._activity_of, awaited)):
             wait.late_seconds = 0.0
-        deadline = rules.round_deadline(self.latest, self.step)
+        deadline = rules.round_deadline(self.latest, self.step, self._computing_seconds)
         if wait.late_seconds > deadline:
             self._leave_out(self._slowest(awaited), f"the job has waited {deadline:.0f} s for it, and goes on")
             self._wait = _Wait()  # also if they were only joining
@@ -418,7 +435,7 @@ class Coordinator(RoundProtocol):
         if any(status is not None and status.is_abandoned for status in statuses):
             self._repeat_round()
         self._mention_errors()
-        self._end_standby(self._is_standby_over)
+        self._end_standby()
         self._admit_nodes_that_caught_up()
 
     def _is_standby_over(self, node_id: str) -> bool:
@@ -478,7 +495,7 @@ class Coordinator(RoundProtocol):
             self._remove(member, "left", "its training loop has ended")
         elif is_out_of_step and self.latest.end_step is None:
             self._remove(member, "repaired", "it was at another point of the training")
-        elif is_out_of_step or has_lost_state:
+        elif is_out_of_step or has_lost_state or presence.state is NodeState.STANDBY:
             self._cancel_round(rules.after_removal(self.latest.without(member.id)))
 
     def _remove(self, node: Member, kind: EventKind, detail: str = "") -> None:
@@ -487,12 +504,17 @@ class Coordinator(RoundProtocol):
             self._publish(record)
             return
         self._failed_rounds = 0
+        # The nodes that were too slow may be needed now.
+        record = record.replace(standby={key: reason for key, reason in record.standby.items() if reason == "late"})
         self._cancel_round(record if record.is_finished else rules.after_removal(record))
-        self._end_standby(lambda node_id: self.latest.standby[node_id] != "late")  # they may be needed now
 
-    def _end_standby(self, is_over: Callable[[str], bool]) -> None:
-        standby = {node_id: reason for node_id, reason in self.latest.standby.items() if not is_over(node_id)}
-        self._publish(self.latest.replace(standby=standby))
+    def _end_standby(self) -> None:
+        standby = {}
+        for node_id, reason in self.latest.standby.items():
+            if not self._is_standby_over(node_id):
+                standby[node_id] = reason
+        if standby != self.latest.standby:
+            self._publish(self.latest.replace(standby=standby))
 
     def _mention_errors(self) -> None:
         """Add an event for each node outside the job that has left with an error."""

@@ -101,6 +101,8 @@ class Participant(RoundProtocol):
             # A node that has completed a delayed round early must first reach the step in which the others did.
             if record.pause_step is not None and self.step >= record.pause_step:
                 return "pause"
+            if self.node.id in record.standby and self.step >= record.step and not is_finishing:
+                return "stand by"
             return "train"
 
     def _poll_outside(self, record: JobRecord, is_finishing: bool) -> StepAction:
@@ -110,7 +112,6 @@ class Participant(RoundProtocol):
         if is_finishing and not is_at_end:
             return "quit"
         if self.node.id in record.standby:
-            self._announce(state=NodeState.STANDBY)
             return "stand by"
         if record.joiner(self.node.id) is not None:
             self._announce(state=NodeState.WAITING)
@@ -131,10 +132,13 @@ class Participant(RoundProtocol):
         return "download"
 
     def poll_standby(self) -> bool:
-        """Return whether the standby that `poll_step` has begun is over."""
+        """Stay out of the rounds, and return whether the standby that `poll_step` has asked for is over."""
         with self._lock:
             record = self._read()
-            return record is not None and self.node.id not in record.standby
+            if record is not None and self.node.id not in record.standby:
+                return True
+            self._announce(state=NodeState.STANDBY, state_id=None)
+            return False
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 

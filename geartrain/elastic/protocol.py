@@ -115,6 +115,7 @@ class RoundProtocol(ABC):
 
         On "pause", complete any open round; the main node then sends the state to the joining nodes. On "download", get
         it. On "quit", the job continues although this node's loop has ended. On "end", this node has the final model.
+        On "stand by", complete any open round too, and then call `Participant.poll_standby`.
         """
 
     @abstractmethod

@@ -49,13 +49,17 @@ def _compared_fields(spec: JobSpec) -> Recipe:
     }
 
 
-def round_deadline(record: JobRecord, step: int) -> float:
-    """Return for how many seconds the main node, which has completed `step` steps, waits for the others in a round."""
-    step_seconds = record.step_seconds or 0.0
+def round_deadline(record: JobRecord, step: int, own_seconds: float) -> float:
+    """Return for how many seconds the main node, which has completed `step` steps, waits for the others in a round.
+
+    Args:
+        own_seconds: For how long it has computed since it began. Only that predicts the first round.
+    """
+    num_steps = max(1, step + 1 - record.step)
+    step_seconds = record.step_seconds or own_seconds / num_steps
     for member in record.members:
         if member.speed:
             step_seconds = max(step_seconds, len(member.share) / member.speed)
-    num_steps = max(1, step + 1 - record.step)
     return max(MIN_DEADLINE_SECONDS, _DEADLINE_FACTOR * num_steps * step_seconds)
 
 
@@ -203,7 +207,7 @@ def _capacities(record: JobRecord) -> list[Capacity]:
         capacity = Capacity(
             speed=member.speed,
             minimum=minimum,
-            maximum=member.max_share,
+            maximum=0 if member.id in record.standby else member.max_share,
             local_samples=member.local_samples,
             needs_share=member.needs_share,
         )
@@ -219,7 +223,7 @@ def _best_shares(record: JobRecord) -> list[int]:
         return divide(spec.batch, capacities, unit=spec.microbatch)
     # A script whose batches are even may rely on that, as mixup does. It must not cost a node or a sample, though.
     unit = spec.share_unit
-    fits_all = all(capacity.maximum is None or capacity.maximum >= unit for capacity in capacities)
+    fits_all = all(not capacity.maximum or capacity.maximum >= unit for capacity in capacities)
     if spec.batch % unit == 0 and spec.batch >= unit * len(capacities) and fits_all:
         shares = divide(spec.batch, capacities, unit=unit)
         if sum(shares) == spec.batch:

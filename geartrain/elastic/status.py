@@ -263,7 +263,9 @@ def _newcomer_status(presence: Presence, record: JobRecord | None) -> NodeStatus
         state = "late" if reason == "late" else "standby"
     elif presence.state in (NodeState.TRAINING, NodeState.FINISHING):  # it has not noticed that it was left out
         state = "late"
-    return NodeStatus(name=presence.node.name, device=presence.node.device, state=state)
+    events = () if record is None else record.events
+    names = [event.name for event in events if event.node_id == presence.node.id]  # it may have had a number
+    return NodeStatus(name=names[-1] if names else presence.node.name, device=presence.node.device, state=state)
 
 
 def _departed_nodes(

@@ -49,6 +49,7 @@ class SimulatedJob:
         self.running = []
         self.events = {}
         self.contributions = {}  # by round ID
+        self.updates = {}
         self.commits = set()
         self.server_returns = 0.0
         self._models = {}  # by state ID
@@ -314,9 +315,10 @@ class SimulatedNode:
                 self.protocol.abandon_round()
                 return None
             yield
-        assert all(model is self.model or model == self.model for model, _ in received.values()), "stale weights"
+        assert all(model == self.model for model, _ in received.values()), "stale weights"
         samples = sorted(sample for _, part in received.values() for sample in part)
-        return Update(record.round_id, tuple(samples))
+        update = Update(record.round_id, tuple(samples))
+        return self._job.updates.setdefault(update, update)  # models of identical objects compare quickly
 
     def _finish(self):
         if (yield from _poll(self.protocol.poll_round, "finish")) == "exchange":

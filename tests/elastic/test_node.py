@@ -155,6 +155,7 @@ def test_a_late_node_gets_all_models_and_takes_a_share(server, repeats_steps):
 
 @pytest.mark.parametrize("repeats_steps", [True, False])
 def test_a_node_that_was_cut_off_in_a_step_catches_up(server, repeats_steps):
+    has_begun = threading.Event()
     has_continued = threading.Event()
 
     def let_return(node):
@@ -162,13 +163,22 @@ def test_a_node_that_was_cut_off_in_a_step_catches_up(server, repeats_steps):
         wait_for_waiting_node(node)
 
     def drop_out(node):
+        assert has_begun.wait(PATIENCE)  # otherwise the main node takes the whole batch in time
         node.transport.is_connected = False
         assert has_continued.wait(PATIENCE)
         node.transport.is_connected = True
 
-    first, second = start_pair(server, {5: let_return}, {3: drop_out}, repeats_steps=repeats_steps)
+    first, second = start_pair(
+        server, {3: lambda node: has_begun.set(), 5: let_return}, {3: drop_out}, repeats_steps=repeats_steps
+    )
     assert first.totals() == second.totals()
     assert (first.totals()[0] == expected_total(STEPS)) == repeats_steps
+
+
+def test_a_node_completes_all_rounds_of_its_step_before_it_stands_by(server):
+    first, second = start_pair(server, None, {3: lambda node: node.node.request_standby(100)}, repeats_steps=False)
+    assert first.totals() == second.totals() == [expected_total(STEPS)] * 2
+    assert second.node.rounds_by_num_nodes == {2: 3 * 2}
 
 
 def test_only_a_node_whose_exchanges_fail_leaves(server):
@@ -254,7 +264,7 @@ def test_only_the_main_node_can_end_the_job_early(server, repeats_steps):
 @pytest.mark.extended
 @pytest.mark.parametrize("is_announced", [False, True])
 def test_a_node_that_hangs_is_left_out_and_rejoins_unless_it_has_announced_its_work(server, monkeypatch, is_announced):
-    monkeypatch.setattr(rules, "round_deadline", lambda record, step: 0.3)
+    monkeypatch.setattr(rules, "round_deadline", lambda *arguments: 0.3)
     monkeypatch.setattr(standby, "FIRST_BACKOFF_SECONDS", 0.0)
     monkeypatch.setattr("geartrain.elastic.channel._WAITING_SECONDS", 0.05)
 

@@ -17,7 +17,7 @@ from tests.elastic.simulated_job import BATCH, SimulatedJob
 
 NODE_FAULTS = ["kill", "leave", "raise", "hang", "freeze", "disconnect", "fill disk"]
 ALL_FAULTS = [*NODE_FAULTS, "lose server"]
-STEPS = 120
+STEPS = 160
 
 
 def train_to(job, node, step, limit=300):
@@ -36,9 +36,11 @@ def start_together(job, num_others=1, **options):
 
 
 def inject(job, fault, victim):
+    """Return for how many seconds nothing else should go wrong, if that matters."""
     seconds = job.random.uniform(1, 12)
     if fault == "hang":
         victim.hang(5 * seconds)
+        return job.random.choice([0, 35])
     elif fault == "freeze":
         victim.freeze(seconds)
     elif fault == "disconnect":
@@ -49,6 +51,7 @@ def inject(job, fault, victim):
         victim.is_disk_full = True
     else:
         end_and_restart(job, fault, victim)
+    return 0
 
 
 def end_and_restart(job, fault, victim):
@@ -81,8 +84,8 @@ def run_with_faults(seed, faults, *, spares_main):
     for _ in range(14):
         victims = [node for node in job.running if not (spares_main and node.is_main)]
         if len(job.main.model) < STEPS - 30:
-            inject(job, job.random.choice(faults), job.random.choice(victims))
-            end = job.now + job.random.uniform(0, 6)
+            calm_seconds = inject(job, job.random.choice(faults), job.random.choice(victims))
+            end = job.now + calm_seconds + job.random.uniform(0, 6)
             job.run_until(lambda end=end: is_time(end))
     job.run_until(lambda: is_time(0) and job.main.outcome is not None)
     job.run(70)
@@ -117,9 +120,11 @@ def test_the_job_ends_with_one_model_after_any_faults(seed):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("step_seconds", "num_rounds"), [(0.1, 9700), (3, 280), (40, 20)])
-def test_no_node_is_removed_in_ten_thousand_healthy_rounds(step_seconds, num_rounds):
-    job = SimulatedJob(noise=0.02, max_delay=1.0)
+@pytest.mark.parametrize(
+    ("seed", "step_seconds", "num_rounds"), [(0, 0.1, 3200), (1, 0.1, 3200), (2, 0.2, 3200), (3, 3, 370), (4, 40, 30)]
+)
+def test_no_node_is_removed_in_ten_thousand_healthy_rounds(seed, step_seconds, num_rounds):
+    job = SimulatedJob(seed, noise=0.02, max_delay=1.0)
 
     def jittery(slowness):
         def sample_seconds():
@@ -132,7 +137,6 @@ def test_no_node_is_removed_in_ten_thousand_healthy_rounds(step_seconds, num_rou
     other = job.start(sample_seconds=jittery(2))
     while len(main.model) < num_rounds:
         train_more(job, 1)
-        job.contributions.clear()
     assert job.event_kinds() == ["joined", "joined"]
     assert len(other.shares) >= num_rounds - 1
 
