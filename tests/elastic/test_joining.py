@@ -23,10 +23,12 @@ def test_a_server_takes_one_job_after_the_other_and_no_secret_is_saved(job_serve
     assert gt.train("digits", steps=6, out=tmp_path / "node", lr_scale=0.5, **OPTIONS).resumed_from == 4
 
 
-def test_without_its_server_the_main_node_trains_the_same_model_alone(job_server, tmp_path, monkeypatch):
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.multi])])
+def test_without_its_server_the_main_node_trains_the_same_model_alone(job_server, tmp_path, monkeypatch, workers):
     monkeypatch.setattr(coordinator, "QUIET_SECONDS", 0.0)
     job_server.stop()
-    alone = gt.train("digits", steps=4, out=tmp_path / "main", join=job_server.invite_path, main=True, **OPTIONS)
+    options = {**OPTIONS, "workers": workers, "join": job_server.invite_path, "main": True}
+    alone = gt.train("digits", steps=4, out=tmp_path / "main", **options)
     plain = gt.train("digits", steps=4, out=tmp_path / "plain", **OPTIONS)
     torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict())
 

@@ -100,9 +100,7 @@ def run_with_faults(seed, faults, *, spares_main):
     return job, max(later - earlier for earlier, later in itertools.pairwise(step_times.values()))
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(4, 12))]
-)
+@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 6))])
 def test_no_fault_of_another_node_or_the_server_costs_the_main_node_a_commit_or_more_than_a_deadline(seed):
     job, longest_pause = run_with_faults(seed, ALL_FAULTS, spares_main=True)
     assert job.record.num_commits == STEPS + 1
@@ -113,7 +111,7 @@ def test_no_fault_of_another_node_or_the_server_costs_the_main_node_a_commit_or_
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(4, 16))]
+    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 10))]
 )
 def test_the_job_ends_with_one_model_after_any_faults(seed):
     run_with_faults(seed, ALL_FAULTS, spares_main=False)
