@@ -129,7 +129,7 @@ class _Script(gt.Callback):
 
     def on_start(self, step):
         self.progress[self.index] = 0
-        while min(self.progress) < 0 or max(self.progress) < self.nodes[self.index].joins_at:
+        while max(self.progress) < self.nodes[self.index].joins_at:
             time.sleep(0.01)
         self.pending = []
 
@@ -138,7 +138,7 @@ class _Script(gt.Callback):
         self.passes += [(step, indices) for indices in self.pending]
         self.pending = []
         # A node is admitted by a commit, so the others cannot wait for it. They slow down until it is there.
-        if any(node.joins_at < step and not self.progress[index] for index, node in enumerate(self.nodes)):
+        if any(node.joins_at < step and self.progress[index] <= 0 for index, node in enumerate(self.nodes)):
             self.pause += 0.2
             time.sleep(self.pause)
 
