@@ -320,7 +320,8 @@ class HookDispatcher:
 
     def _reject_accumulation(self) -> None:
         """Make the next backward pass raise if the loop has kept the gradients of a step that it has not taken."""
-        parameter = next((each for each in self._parameters if each.requires_grad and each.grad is not None), None)
+        trained = (each for each in self._parameters if each.requires_grad)
+        parameter = next((each for each in trained if each.grad is not None and each.grad.any()), None)
         if parameter is None:
             return
 

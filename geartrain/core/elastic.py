@@ -257,10 +257,6 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
-    def reload_state(self) -> None:
-        """Download the state at the next step, because this node has not applied a commit. Not on the main node."""
-
-    @abstractmethod
     def request_standby(self, steps: int) -> None:
         """Give up this node's share at the next commit, if the others can take the batch. Call after `membership`.
 

@@ -315,7 +315,7 @@ class Coordinator(RoundProtocol):
         if ends_job:
             record = self._with_final_downloads(record)
         else:
-            record = repair_drift(record, reports, self._clock())
+            record = rules.reload_after_skip(repair_drift(record, reports, self._clock()), reports)
             record = rules.assign_shares(record) if has_new_members else rules.balance_shares(record)
             record = self._with_joining(self._with_standby(record, reports), [NodeState.WAITING])
         self._cancel_round(record.replace(pause_step=step if record.joining else None))

@@ -264,11 +264,8 @@ class ElasticDriver(ElasticLoop):
     def on_commit(self, record: JobRecord) -> None:
         self.discard_step()
         self._loop.on_commit(record)
-        has_main_skipped = main_report(record).has_skipped
-        if has_main_skipped or any(report.has_overflow for report in record.reports.values()):
+        if main_report(record).has_skipped or any(report.has_overflow for report in record.reports.values()):
             self._loop.skip_update()
-        if record.reports[self.node.id].has_skipped and not has_main_skipped:
-            self.node.reload_state()  # the others take a step that this node's loop has left out
 
     def on_standby(self, record: JobRecord) -> None:
         self._loop.on_standby(record)

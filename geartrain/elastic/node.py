@@ -283,11 +283,6 @@ class JobNode(NodeSession):
         if not self.is_main and member is not None and member.data_id in self.record.local_positions:
             self._loop.load_local_position(self.record.local_positions[member.data_id])
 
-    def reload_state(self) -> None:
-        assert not self.is_main, "the main node's state is the job's"
-        if self._workers.rank == 0:
-            self._participant.forget_state()
-
     def request_standby(self, steps: int) -> None:
         self._requested_standby_steps = steps
 

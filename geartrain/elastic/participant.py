@@ -75,11 +75,6 @@ class Participant(RoundProtocol):
             is_usable = can_continue and record.main_id == self._presence.main_id
             self._announce(state_id=record.state_id if is_usable else None)
 
-    def forget_state(self) -> None:
-        """Note that this node's state is no longer the committed one, so that it downloads that."""
-        with self._lock:
-            self._announce(state_id=None)
-
     def request_download(self, request: DownloadRequest | None) -> None:
         """Ask the main node for the state, or stop asking."""
         with self._lock:

@@ -105,6 +105,17 @@ def _review_data(record: JobRecord, reports: Mapping[str, Report], now: float) -
     return record
 
 
+def reload_after_skip(record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
+    """Return the record of a commit, in which members download the state if their loops do not apply its update."""
+    if reports[record.main_id].has_skipped:  # then none does
+        return record
+    for member in record.members:
+        if reports[member.id].has_skipped:
+            record = record.without(member.id)
+            record = record.replace(joining=(*record.joining, member))
+    return record
+
+
 def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, now: float) -> JobRecord:
     """Return the record with the statistics of a round that is being committed, and that moves the job to `step`."""
     accepted = [reports[member.id] for member in record.members if not member.strikes]

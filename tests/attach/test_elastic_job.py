@@ -163,6 +163,8 @@ def stoppable_loop(node, attach, stop, skipped_steps=()):
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    if node is not None:
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     job = attach(model, optimizer, schedulers=[scheduler])
     with suppress(KeyboardInterrupt):
         for step in job.steps(20, batch_size=12):
