@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -21,6 +22,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.elastic import replay
 from geartrain.elastic.node import JobNode
+from geartrain.elastic.presence import NodeState
 from geartrain.elastic.shares import SpeedMeter
 from tests.fake_cuda import kernels
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
@@ -86,12 +88,12 @@ class NodeScript:
             self._record(node, self.step)
         if self.index == 1 or os.environ["RANK"] != "0":
             return
-        peers = node._peers.alive
+        waiting = partial(node._protocol.waiting_nodes, list(NodeState))
         if self.step == REQUEST_STEP:
             Path(f"{self.name}-running").touch()
-            wait_until(lambda: any(peer.job_id and (peer.download or peer.is_ready) for peer in peers().values()))
+            wait_until(lambda: any(peer.download or peer.state is NodeState.WAITING for peer in waiting()))
         if self.step == JOIN_STEP:
-            wait_until(lambda: any(peer.is_ready for peer in peers().values()))
+            wait_until(lambda: any(peer.state in (NodeState.WAITING, NodeState.CAUGHT_UP) for peer in waiting()))
 
     def _record(self, node, step):
         tensors = node._loop.tensors()
@@ -182,6 +184,7 @@ def run_loop(script, strategy, device, invite):
 
 
 def run_rank(index, cases):
+    os.environ["GEARTRAIN_MAIN"] = str(int(index == 0))
     replay.MIN_REPLAY_BYTES = 0
     SpeedMeter.speed = None  # so that all runs have the same shares
     if any(case.devices[index].endswith("without float64") for case in cases):

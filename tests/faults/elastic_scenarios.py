@@ -215,7 +215,7 @@ SCENARIOS = {
     "worker_raises_ddp": partial(one_of_the_main_nodes_workers_raises, method=DDP),
     "worker_raises_diloco": partial(one_of_the_main_nodes_workers_raises, method=DILOCO),
     "auto_shares": partial(shares_follow_the_speeds, strategy="auto"),
-    "attach_shares": partial(shares_follow_the_speeds, strategy="auto", program=elastic_loops.plain),
+    "attach_shares": partial(shares_follow_the_speeds, strategy="ddp", program=elastic_loops.plain),
     "sharded_ddp": partial(worker_faults, strategy="parallel:dp_shard=2,replicate=ddp", method=DDP),
     "ddp_with_feedback": partial(kill_and_join, strategy=Method(density=0.25)),
     "node_faults_diloco": partial(node_faults, method=DILOCO),

@@ -77,6 +77,7 @@ def measure(model, strategies, *, invite=None, shards=1):
         if invite is None:
             init_process_group()
         else:
+            os.environ["GEARTRAIN_MAIN"] = str(int(os.environ["RANK"] == "0"))
             for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "TORCHELASTIC_RUN_ID"):
                 del os.environ[name]
         ctx = gt.init(join=invite)

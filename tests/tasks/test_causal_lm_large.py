@@ -212,7 +212,7 @@ def test_a_pipeline_cannot_join_an_elastic_job():
 def test_a_model_that_exceeds_an_elastic_node_is_refused(monkeypatch, tmp_path):
     monkeypatch.setattr("geartrain.trainer.run.preparation.min_replica_bytes", lambda task: 2**50)
     with start_server(tmp_path / "job") as server, pytest.raises(ConfigurationError, match="torchrun"):
-        gt.train("digits", steps=1, batch=8, device="cpu", join=server.invite.encode(), out=tmp_path / "run")
+        gt.train("digits", steps=1, batch=8, device="cpu", join=server.invite_path, main=True, out=tmp_path / "run")
 
 
 @pytest.mark.slow
@@ -227,7 +227,9 @@ def test_two_elastic_nodes_with_4_bit_weights_train_as_one_process(tmp_path):
         command = [sys.executable, "-m", "geartrain", "train", "--task", format_task(task).replace("=True", "=true")]
         other = subprocess.Popen([*command, f"--batch={BATCH}", f"--steps={STEPS}", f"--out={tmp_path}/b"], env=environ)
         try:
-            result = gt.train(task, batch=BATCH, steps=STEPS, join=server.invite.encode(), out=tmp_path / "a")
+            result = gt.train(
+                task, batch=BATCH, steps=STEPS, join=server.invite.encode(), main=True, out=tmp_path / "a"
+            )
             assert other.wait(100) == 0
         finally:
             other.kill()

@@ -315,6 +315,15 @@ class OptimizerStep:
         if self.scaler and state["loss_scaler"]:  # the saved run may have had another precision
             self.scaler.load_state_dict(state["loss_scaler"])
 
+    @property
+    def lr_scale(self) -> float:
+        """The multiplier of the scheduled learning rates. Setting it leaves the current ones as they are."""
+        return self._lr_scale
+
+    @lr_scale.setter
+    def lr_scale(self, scale: float) -> None:
+        self._lr_scale = scale
+
     def schedule_state_dict(self) -> dict[str, Any]:
         """Return the position in the schedule, without the learning rates that it has set, and the loss scale."""
         return {

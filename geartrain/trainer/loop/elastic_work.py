@@ -123,12 +123,14 @@ class _TaskState(DrivenLoop):
     def shared_state_dict(self) -> dict[str, Any]:
         return {
             "schedule": self._worker.optimizer_step.schedule_state_dict(),
+            "lr_scale": self._worker.optimizer_step.lr_scale,
             "guard": self._guard.state_dict(),
             "stream": self._batches.state_dict() if self._batches.is_shared_stream else None,
         }
 
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         self._worker.optimizer_step.load_schedule_state_dict(state["schedule"])
+        self._worker.optimizer_step.lr_scale = state["lr_scale"]
         self._guard.load_state_dict(state["guard"])
         self.history = JobHistory()  # after a restart of the main node, the job repeats steps that it holds
         if state["stream"] is not None:

@@ -39,7 +39,7 @@ def attach():
 
 def join():
     """Train as a node with one worker. The test provides the server and a second node."""
-    gt.train("digits", strategy="ddp:codec=int8", steps=6, join="job/invite", out="node", progress=True)
+    gt.train("digits", strategy="ddp:codec=int8", steps=6, join="job/invite", main=True, out="node", progress=True)
 
 
 def use_host_gpu():
