@@ -43,7 +43,7 @@ class Header(BaseModel, frozen=True):
 
 
 @dataclass(frozen=True)
-class Heartbeat(Generic[MessageT]):
+class ParsedHeartbeat(Generic[MessageT]):
     """The last heartbeat of a peer.
 
     Attributes:
@@ -71,17 +71,17 @@ def describe_version_mismatch(header: Header) -> str:
     return f"{header.node} has {header.version}, but this node has {own_header('').version}"
 
 
-def read_records(transport: JobTransport) -> dict[str, Heartbeat[JobRecord]]:
+def read_records(transport: JobTransport) -> dict[str, ParsedHeartbeat[JobRecord]]:
     """Return the last heartbeat of each main node, by its address."""
     return _read(transport, "main", JobRecord)
 
 
-def read_presences(transport: JobTransport) -> dict[str, Heartbeat[Presence]]:
+def read_presences(transport: JobTransport) -> dict[str, ParsedHeartbeat[Presence]]:
     """Return the last heartbeat of each other node, by the address of the worker that sent it."""
     return _read(transport, "node", Presence)
 
 
-def is_running(heartbeat: Heartbeat[JobRecord]) -> bool:
+def is_running(heartbeat: ParsedHeartbeat[JobRecord]) -> bool:
     """Return whether a main node is alive, and its job has not ended. With another version, it may have."""
     has_ended = heartbeat.message is not None and heartbeat.message.has_ended
     return heartbeat.age < SILENCE_SECONDS and not has_ended
@@ -92,12 +92,12 @@ def precedence(record: JobRecord) -> tuple[bool, float, str]:
     return record.phase is JobPhase.STARTING, record.start_time, record.main_id
 
 
-def _read(transport: JobTransport, sender: Sender, kind: type[MessageT]) -> dict[str, Heartbeat[MessageT]]:
+def _read(transport: JobTransport, sender: Sender, kind: type[MessageT]) -> dict[str, ParsedHeartbeat[MessageT]]:
     heartbeats = {}
     for address, received in transport.heartbeats(sender).items():
         header, message = _parse(received.payload, kind)
         if header is not None:
-            heartbeats[address] = Heartbeat(header, message if isinstance(message, kind) else None, received.age)
+            heartbeats[address] = ParsedHeartbeat(header, message if isinstance(message, kind) else None, received.age)
     return heartbeats
 
 
