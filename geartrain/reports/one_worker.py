@@ -24,7 +24,7 @@ def on_first_seed(trials: Sequence[Entry]) -> list[Entry]:
         if run.timing.time_to_target is not None and not any(other.interrupted for other in trial.runs):
             if mean is None and len(trial.runs) > 1:
                 run = run.replace(error="another seed has missed the target", diverged=True)
-            elif mean is not None and mean.mean > _LUCK_OF_ONE_SEED * run.timing.time_to_target:
+            elif mean is not None and mean.mean > _LUCK_OF_ONE_SEED * run.least_time_to_target:
                 run = run.with_timing(time_to_target=mean.mean)
         entries.append(Entry((run,)))
     return entries
