@@ -37,7 +37,6 @@ from .compare.conformance.claims import Equivalence as Equivalence
 from .compare.conformance.report import StrategyCheckReport as StrategyCheckReport
 from .compare.search.result import SearchResult as SearchResult
 from .compare.search.search import search as search
-from .compare.search_space import SearchSpace as SearchSpace
 from .core.optim.muon import MuonWithAdamW as MuonWithAdamW
 from .core.results.run_result import RunResult as RunResult
 from .core.strategy import Strategy as Strategy
@@ -112,6 +111,7 @@ from .simulator.descriptions import describes as describes
 from .simulator.models.tracing.traceable_model import Model as Model
 from .simulator.runs.predict import predict as predict
 from .simulator.runs.run import Run as Run
+from .simulator.search_space import SearchSpace as SearchSpace
 from .simulator.workload.spec import Workload as Workload
 from .strategies.compressed.demo import DeMo as DeMo
 from .strategies.compressed.gtop_k import GTopK as GTopK

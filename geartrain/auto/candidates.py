@@ -54,6 +54,7 @@ class AutoCandidate:
         ranks: The workers that train.
         exchange: The strategy that synchronizes the replicas, without the options of the layout.
         step_factor: See `rule.step_factor`.
+        method: The strategy that has found it, if the layout search has not. `layout` then says nothing.
     """
 
     ranks: Ranks
@@ -61,6 +62,7 @@ class AutoCandidate:
     exchange: Strategy
     prediction: Prediction
     step_factor: float
+    method: type[Strategy] | None = None
 
     @property
     def strategy(self) -> Strategy:
@@ -96,6 +98,7 @@ class CandidateSearch:
 
     Attributes:
         placement: These workers, with the speeds of their shares.
+        plain_layout: The layout of `plain`.
         largest_share: The most samples of one worker in a step.
         too_large: The predictions so far that do not fit in memory.
     """
@@ -113,7 +116,7 @@ class CandidateSearch:
         )
         self._predictor = LayoutPredictor(self._request)
         self._plain_spec = self._request.run_spec(DDP(), len(ranks), job.batch)
-        self._plain_layout = CandidateLayout(ranks=len(ranks), batch=job.batch)
+        self.plain_layout = CandidateLayout(ranks=len(ranks), batch=job.batch)
         self.placement = self._plain_spec.placement()
         self.largest_share = max(local_batch_sizes(self.placement, job.batch))
         self._node_sizes = list(Counter(self.placement.nodes).values())
@@ -129,7 +132,7 @@ class CandidateSearch:
         """The fastest exact candidate in which each node holds a whole replica, or None if none fits."""
         if self._job.fixed_layout is not None:  # it is already running, whatever its predicted memory
             return self._candidate(self._layout_of(self._job.fixed_layout), DDP())
-        return self._fit(self._plain_layout, DDP())
+        return self._fit(self.plain_layout, DDP())
 
     def split(self, time_to_beat: float = math.inf) -> AutoCandidate | None:
         """Return the fastest way to shard or pipeline the model over these workers, if it beats `time_to_beat`."""
@@ -308,7 +311,7 @@ class CandidateSearch:
             count = math.ceil(count * min(self._node_sizes) * self.largest_share / self._job.batch)
         count = min(count, self.largest_share)
         layout = replace(
-            self._plain_layout, num_microbatches=count, activation_checkpoint=strategy.activation_checkpoint
+            self.plain_layout, num_microbatches=count, activation_checkpoint=strategy.activation_checkpoint
         )
         if not isinstance(strategy, Parallel):
             return layout

@@ -12,6 +12,7 @@ from geartrain.auto import rule
 from geartrain.auto.candidates import AutoCandidate
 from geartrain.auto.job import AutoJob, has_local_data
 from geartrain.auto.links import LinkProbe
+from geartrain.auto.methods import parse_method
 from geartrain.auto.search import AutoSearch
 from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_time
@@ -49,6 +50,7 @@ class Choice:
         active_ranks: The workers that train, or None for all.
         standby_steps: If this node of an elastic job is not among them, the steps until it is tried again.
         spec, forecast: The run that was predicted, and the result. None if nothing was predicted.
+        method: See `AutoCandidate`.
         own_probe: What this node of an elastic job has measured of its link, if anything.
     """
 
@@ -60,6 +62,7 @@ class Choice:
     standby_steps: int = 0
     spec: RunSpec | None = None
     forecast: Forecast | None = None
+    method: type[Strategy] | None = None
     own_probe: LinkProbe | None = None
 
     @property
@@ -82,9 +85,13 @@ def parse_choice(text: object) -> Strategy:
     Raises:
         StrategyError: If `auto` never chooses such a strategy.
     """
-    if not isinstance(text, str) or not all(_CHOICE_TOKEN.fullmatch(token) for token in re.split("[:,]", text)):
-        raise StrategyError(f"auto cannot continue a training with {text!r}; give that strategy itself")
-    return parse(text)
+    if isinstance(text, str):
+        if all(_CHOICE_TOKEN.fullmatch(token) for token in re.split("[:,]", text)):
+            return parse(text)
+        method = parse_method(text)
+        if method is not None:
+            return method
+    raise StrategyError(f"auto cannot continue a training with {text!r}; give that strategy itself")
 
 
 def choose(job: AutoJob) -> Choice:
@@ -113,12 +120,13 @@ def choose(job: AutoJob) -> Choice:
         reasons["Batch"] = f"{list_values([str(size) for size in sizes])} samples"
         if best.layout.num_microbatches > 1 and job.fixed_layout is None:
             reasons["Batch"] += f", in micro-batches of at most {math.ceil(max(sizes) / best.layout.num_microbatches)}"
-    if best.prediction.verdict == "tight":
-        needed = format_likely_memory_use(best.prediction)
-        reasons["Layout"] = f"{best.layout.describe()}; it needs {needed}, and may run out of memory"
-    elif search.plain.verdict != "fits":
+    if best.method is not None:
+        reasons["Paper"] = _describe_method(best.method, best.strategy)
+    elif search.plain.verdict != "fits" or best.strategy.splits_model:
         reasons["Layout"] = best.layout.describe()
-    elif spec != search.plain.spec and job.placement.num_workers > 1:
+    if best.prediction.verdict == "tight":
+        reasons["Warning"] = f"it needs {format_likely_memory_use(best.prediction)}, and may run out of memory"
+    if search.plain.verdict == "fits" and spec != search.plain.spec and job.placement.num_workers > 1:
         headline += f", against {format_time(search.plain.step_time)} for ddp on all workers"
     return Choice(
         strategy=_strategy_to_run(job, best, search),
@@ -128,6 +136,7 @@ def choose(job: AutoJob) -> Choice:
         active_ranks=None if best.ranks == job.all_ranks else best.ranks,
         spec=spec,
         forecast=forecast,
+        method=best.method,
     )
 
 
@@ -215,6 +224,14 @@ def _forecast(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None) -
         single_machine_step_time=single.prediction.step_time,
         speedup=single.prediction.step_time / (forecast.step_time * forecast.step_factor),
     )
+
+
+def _describe_method(method: type[Strategy], strategy: Strategy) -> str:
+    paper = method.paper
+    text = f'{method.name}, from "{paper.title}" ({paper.year})'
+    if strategy.on_resize == "refused":
+        text += "; its checkpoints resume only on the same number of workers"
+    return text
 
 
 def _describe_baseline(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None, forecast: Forecast) -> str:

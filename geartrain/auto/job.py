@@ -81,6 +81,7 @@ class AutoJob:
         allows_local_steps: Whether replicas may take steps without synchronizing.
         drift_deadline: Given if the job has no `task`, and its nodes read their own data.
         allows_splitting: Whether the model may be sharded or pipelined.
+        allows_methods: Whether the strategies of `auto/methods.py` may be chosen.
         disk_by_rank: The disk of each worker, if they share no folder. No tensor can be sharded across disks.
         node_names: The names of the nodes, if they are not those in the cluster.
     """
@@ -99,6 +100,7 @@ class AutoJob:
     allows_local_steps: bool = True
     drift_deadline: DriftDeadline | None = None
     allows_splitting: bool = True
+    allows_methods: bool = True
     disk_by_rank: tuple[int, ...] = ()
     node_names: tuple[str, ...] = ()
 
@@ -118,11 +120,36 @@ class AutoJob:
     @property
     def can_split_model(self) -> bool:
         """Whether sharding and pipelines are candidates."""
-        if self.fixed_layout is not None or not self.allows_splitting:
-            return False
-        if self.workload.sparse_gradient_modules or self.workload.recipe.tuning == "qlora":
+        return self.can_split_weights and not self.workload.sparse_gradient_modules
+
+    @property
+    def can_split_weights(self) -> bool:
+        """Whether workers may hold different parts of the model, given a strategy that handles its gradients."""
+        if self.fixed_layout is not None or not self.allows_splitting or self.workload.recipe.tuning == "qlora":
             return False
         return self.task is None or not self.task.quantized
+
+    @property
+    def can_use_methods(self) -> bool:
+        """Whether the job's workers stay the same, and need no strategy that `auto` can change later."""
+        if not self.allows_methods or self.fixed_layout is not None or self.needs_replica_per_node:
+            return False
+        return not self.has_clients and not self.placement.cluster.events
+
+    @cached_property
+    def is_traced(self) -> bool:
+        """Whether the workload describes the model's operators, and not just its parameters."""
+        return any(layer.forward_kernels for layer in self.workload.layers)
+
+    @cached_property
+    def depends_on_batch_split(self) -> bool:
+        """Whether the gradient changes if the samples are grouped differently, as with batch norm."""
+        if self.task is not None:
+            return self._has_local_batch_statistics or self._has_coupled_loss
+        for layer in self.workload.layers:
+            if any("batch_norm" in kernel.op for kernel in layer.forward_kernels):
+                return True
+        return self._has_coupled_loss
 
     @cached_property
     def can_take_local_steps(self) -> bool:

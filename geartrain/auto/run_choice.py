@@ -267,9 +267,9 @@ class _Chooser:
         return Choice(strategy=self.auto.keep(strategy), headline=_JOINED, reasons={})
 
     def _choose_checked(self, job: AutoJob) -> Choice:
-        """Choose for `job`, but split the user's model only if that passes the preflight check or is unavoidable."""
+        """Choose for `job`, but use a paper's method, or split the user's model, only after a preflight check."""
         choice = choose(job)
-        if job.task is None or is_builtin(job.task) or not choice.strategy.splits_model:
+        if job.task is None or is_builtin(job.task) or not (choice.strategy.splits_model or choice.method):
             return choice
         run = self.request.run
         workers = run.workers if choice.active_ranks is None else len(choice.active_ranks)
@@ -277,6 +277,8 @@ class _Chooser:
         launch = current_launch(run.engine)
         findings = launch.on_rank_zero(lambda: preflight_check(chosen_run, self.request.options, is_resumed=False))
         warnings = [finding.message for finding in findings if finding.is_warning]
+        if choice.method is not None and any(finding.is_warning or finding.has_raised for finding in findings):
+            return self._choose_checked(replace(job, allows_methods=False))
         if not warnings:
             return choice
         try:

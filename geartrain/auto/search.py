@@ -9,6 +9,7 @@ from functools import cached_property
 from geartrain.auto import rule
 from geartrain.auto.candidates import AutoCandidate, CandidateSearch
 from geartrain.auto.job import AutoJob
+from geartrain.auto.methods import MethodSearch
 from geartrain.auto.subsets import NodeSubsets, Ranks
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.common.units import format_memory
@@ -82,9 +83,27 @@ class AutoSearch:
         if self.single_machine is not None and not self._job.reason_to_keep_all_nodes:
             candidates.append(self.single_machine)
         candidates = self._find_exact(self._worker_sets, candidates)
+        method = self._find_method(candidates)
+        if method is not None:
+            candidates.append(method)
         if not candidates:
             raise self._memory_error()
         return candidates
+
+    def _find_method(self, known: list[AutoCandidate]) -> AutoCandidate | None:
+        """Return a strategy that clearly beats `known`, if communication or memory limits the job."""
+        plain = self.plain
+        is_limited = plain.verdict != "fits" or plain.step_time > rule.TOLERANCE * plain.compute
+        if not is_limited or not self._job.can_use_methods:
+            return None
+        time_to_beat = _shortest_time(known)
+        searches = []
+        for ranks in self._worker_sets:
+            if len(ranks) > 1 and rule.TOLERANCE * self._subsets.ideal_step_time(ranks) < time_to_beat:
+                searches += self._searches_on(ranks)
+        replicated = [each for each in known if each.has_spare_memory and not each.strategy.splits_model]
+        methods = MethodSearch(self._job, time_to_beat=time_to_beat, replicated_time=_shortest_time(replicated))
+        return methods.best(searches)
 
     def _find_exact(self, worker_sets: list[Ranks], known: list[AutoCandidate]) -> list[AutoCandidate]:
         """Return `known`, followed by the exact candidates that may be faster, the simplest first."""

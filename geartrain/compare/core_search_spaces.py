@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, ClassVar
 
-from geartrain.compare.search_space import OptionValues, SearchSpace
+from geartrain.simulator.search_space import OptionValues, SearchSpace
 
 if TYPE_CHECKING:
     from geartrain.strategies.local.local_sgd import LocalSGD

@@ -128,6 +128,9 @@ class LayoutSearchCostModel(CostModel):
 
     strategy: LayoutSearch
 
+    def planning_seconds(self, workload: Workload, num_workers: int) -> float:
+        return 0.005 * len(workload.blocks)  # for a search that evaluates a few dozen layouts
+
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:

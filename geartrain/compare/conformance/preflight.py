@@ -162,7 +162,7 @@ class PreflightCheck:
                     reason = f"a read-only run on the CPU raised {type(cause).__name__}"
                     if lines := safe_str(cause).splitlines():
                         reason += f" ({lines[0]})"
-                    finding = Finding(NOT_CHECKED_NOTE.format(check, reason))
+                    finding = Finding(NOT_CHECKED_NOTE.format(check, reason), has_raised=True)
                 writer.send(finding)
 
     def _run_check(self, check: str) -> Finding | None:

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from geartrain.auto.layout_search.fastest import fastest_layouts
 from geartrain.common.errors import ConfigurationError
 from geartrain.compare.search.candidate import Candidate
-from geartrain.compare.search_space import OptionValues, SearchSpace
 from geartrain.core.options.fields import changed_options
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import replace_options
@@ -19,6 +18,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.prediction.run_spec import RunSpec
+from geartrain.simulator.search_space import OptionValues, SearchSpace
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.strategies.data_parallel.single import Single
 

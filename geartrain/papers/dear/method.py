@@ -32,7 +32,6 @@ from typing import TYPE_CHECKING, Any
 from geartrain.comm.exchange_options import AggregatorOption, CodecOptions
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.core.options.fields import Count, Size
 from geartrain.core.strategy import OnResize, Paper, Requirements, TrainingEffect
@@ -61,6 +60,7 @@ from geartrain.simulator.costs.terms import (
 )
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.simulator.step_cost import sum_traffic_by_rank
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP

@@ -8,7 +8,7 @@ from typing import Literal
 
 import numpy as np
 
-from geartrain.auto.layout_search.base import PipelineLayoutSearch
+from geartrain.auto.layout_search.base import LayoutSearchCostModel, PipelineLayoutSearch
 from geartrain.auto.layout_search.evaluator import (
     LayoutEvaluator,
     fit_with_fewest_microbatches,
@@ -27,6 +27,7 @@ from geartrain.papers.dt_fm.placement_cost import (
 )
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.partitioned_model import partition_workload
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.parallel import Parallel
 
@@ -167,6 +168,14 @@ class DTFM(PipelineLayoutSearch):
             if order != given_order and order not in orders:
                 orders.append(order)
         return orders
+
+
+@describes(DTFM)
+class DTFMCostModel(LayoutSearchCostModel):
+    """The cost of a step of `dt_fm`, and of its search."""
+
+    def planning_seconds(self, workload: Workload, num_workers: int) -> float:
+        return 0.004 * len(workload.blocks) + 0.08 * num_workers  # measured on 4 to 32 workers
 
 
 @describes(DTFM)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from geartrain.auto.layout_search.base import PipelineLayoutSearch
+from geartrain.auto.layout_search.base import LayoutSearchCostModel, PipelineLayoutSearch
 from geartrain.auto.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
 from geartrain.compare.conformance.claims import Claims, Equivalence
 from geartrain.core.layout import schedule_accepts_microbatches
@@ -15,6 +15,7 @@ from geartrain.core.strategy import Paper
 from geartrain.papers.galvatron.layer_costs import LayerCostModel
 from geartrain.papers.galvatron.per_layer_search import PerLayerSearch
 from geartrain.simulator.descriptions import describes
+from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 
 _MAX_COUNTS_PER_DEGREE = 5
@@ -94,6 +95,14 @@ class Galvatron(PipelineLayoutSearch):
             if num_fitting == _MAX_COUNTS_PER_DEGREE:
                 break
         return searches
+
+
+@describes(Galvatron)
+class GalvatronCostModel(LayoutSearchCostModel):
+    """The cost of a step of `galvatron`, and of its search."""
+
+    def planning_seconds(self, workload: Workload, num_workers: int) -> float:
+        return 2.0 + 0.1 * len(workload.blocks) * num_workers**0.5  # VGG-16 takes over 3 s on 4 workers
 
 
 @describes(Galvatron)

@@ -11,7 +11,6 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.layout import ActivationExchange, ParallelLayout, ShardedHead
 from geartrain.core.optim.shardability import check_optimizer_shardable
 from geartrain.core.options.fields import Positive
@@ -31,6 +30,7 @@ from geartrain.simulator.graph.sharded_classifier import (
     with_global_batch,
 )
 from geartrain.simulator.models.workload_cache import cached_task_workload
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.simulator.timing_only.step_graph_replay import StepGraphReplayWorker
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP

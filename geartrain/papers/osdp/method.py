@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from geartrain.auto.layout_search.base import ShardingSearch
+from geartrain.auto.layout_search.base import LayoutSearchCostModel, ShardingSearch
 from geartrain.auto.layout_search.evaluator import LayoutEvaluator, with_microbatches
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.compare.conformance.claims import Claims, Equivalence
@@ -96,6 +96,14 @@ class OSDP(ShardingSearch):
                 best_batch = batch
                 best_throughput = throughput
         return best_batch
+
+
+@describes(OSDP)
+class OSDPCostModel(LayoutSearchCostModel):
+    """The cost of a step of `osdp`, and of its search."""
+
+    def planning_seconds(self, workload: Workload, num_workers: int) -> float:
+        return 0.03 * len(workload.blocks)  # measured on GPT-2 XL, for which memory is short
 
 
 @describes(OSDP)

@@ -9,11 +9,11 @@ from typing import Literal
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Equivalence
 from geartrain.compare.conformance.core_claims import SyncServerClaims
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import RankCount, Size
 from geartrain.core.services import ServicePlacement
 from geartrain.core.strategy import Paper, Roles
 from geartrain.simulator.descriptions import describes
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.strategies.servers.parameter_server import ParameterServer

@@ -13,7 +13,6 @@ from geartrain.auto.layout_search.predictor import LayoutPredictor
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.compare.search.space import with_values
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import option_types
 from geartrain.core.strategy import Strategy
 from geartrain.core.strategy_parser import replace_options
@@ -22,6 +21,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.prediction.memory_remedy import required_accumulation_factor
 from geartrain.simulator.prediction.prediction import Prediction
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.parallel import Parallel

@@ -32,7 +32,6 @@ from typing import Literal
 
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import Count
 from geartrain.core.strategy import Paper, Roles
 from geartrain.core.strategy_api import Context, Task, Worker
@@ -57,6 +56,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.simulator.workload.pipeline_chunks import format_split_points, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
@@ -377,6 +377,13 @@ class SPPCostModel(CostModel):
     """The cost of a step of `spp`."""
 
     strategy: SPP
+
+    def planning_seconds(self, workload: Workload, num_workers: int) -> float:
+        # Fitted to VGG-16 and BERT on 4 to 16 workers. Each stage after the second adds a level to the dynamic program.
+        blocks = len(with_sequential_blocks(workload).blocks)
+        stages = self.strategy.pp or min(num_workers, blocks)
+        two_stages = 0.01 * blocks + 6e-5 * blocks * num_workers**2
+        return two_stages + 8e-7 * max(0, stages - 2) * blocks**2 * num_workers**3
 
     def step_cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.options.fields import Count
 from geartrain.core.strategy import Paper, Roles
 from geartrain.papers.shared.uneven_pipeline.cost import WorkloadStageCostModel
@@ -18,6 +17,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.simulator.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import PipelineScheduleTable, parse_schedule

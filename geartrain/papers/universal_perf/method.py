@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Literal
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.strategy import Paper, Strategy
 from geartrain.papers.universal_perf.cost import TableWiseStepCost, embedding_table_specs
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.resolution import CostBasedChoice
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.strategies.data_parallel.ddp import DDP
 
 if TYPE_CHECKING:

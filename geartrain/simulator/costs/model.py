@@ -56,6 +56,13 @@ class CostModel(StrategyDescription):
         """
         raise StrategyError(f"{self.strategy.name} has no analytical model; `geartrain predict` simulates it")
 
+    def planning_seconds(self, workload: Workload, num_workers: int) -> float:
+        """Return about how long one core takes to resolve the strategy's options, or 0 if that needs no search.
+
+        `auto` tries a strategy only if this fits into what remains of its time.
+        """
+        return 0.0
+
     @property
     def is_analytical(self) -> bool:
         """Whether `step_cost` covers the strategy with its options. If not, `predict` simulates a few steps."""

@@ -19,10 +19,15 @@ _GROUP = "geartrain.training"
 
 @dataclass(frozen=True)
 class Finding:
-    """A message of the preflight check. It is a warning if it applies to this run's result, and otherwise a note."""
+    """A message of the preflight check. It is a warning if it applies to this run's result, and otherwise a note.
+
+    Attributes:
+        has_raised: Whether the check ended with an error, of the strategy or of the task.
+    """
 
     message: str
     is_warning: bool = False
+    has_raised: bool = False
 
 
 def preflight_check(run: BaseRun, options: RunOptions, is_resumed: bool) -> list[Finding]:

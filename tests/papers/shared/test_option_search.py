@@ -7,9 +7,9 @@ import pytest
 import geartrain as gt
 from geartrain.auto.layout_search.predictor import LayoutPredictor
 from geartrain.common.errors import ConfigurationError
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.strategy_parser import replace_options
 from geartrain.papers.shared.option_search import exact_search_space, server_counts_to_try, tune_strategy_options
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.strategies import parse
 from tests.auto.layout_search import builders
 

@@ -13,7 +13,6 @@ from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.exchange.transfers import start_all_reduce
 from geartrain.common.compute_accounting import untimed
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.optim.optimizer_step import blocked_overlap_warnings
 from geartrain.core.options.fields import Count, Size
 from geartrain.core.strategy import Paper, Requirements
@@ -24,6 +23,7 @@ from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.graph.checkpointed_workload import checkpointed_workload
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single

@@ -22,7 +22,6 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.search_space import SearchSpace
 from geartrain.core.gradients.task_backward import TaskBackward
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.side_effects import override_attributes
@@ -53,6 +52,7 @@ from geartrain.papers.shared.uneven_pipeline.gradient_sync import LossSums, Repl
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.simulator.descriptions import describes
+from geartrain.simulator.search_space import SearchSpace
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
 

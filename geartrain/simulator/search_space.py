@@ -1,4 +1,4 @@
-"""`SearchSpace`: the options of a strategy that `compare --search` and the papers' experiments tune."""
+"""`SearchSpace`: the options of a strategy that `auto`, `compare --search` and the papers' experiments tune."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class SearchSpace(StrategyDescription):
 
     Attributes:
         options: The values to try for each option, as the constructor takes them, from the mildest to the one that
-            changes learning most. The papers' tuning tries only those that keep the strategy exact.
+            changes learning most. `auto` and the papers' tuning try only those that keep the strategy exact.
     """
 
     group = "geartrain.search_spaces"
