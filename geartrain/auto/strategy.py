@@ -57,7 +57,7 @@ class Auto(CostBasedChoice, Strategy):
     A simulated run knows its cluster. Real nodes measure their links and their steps in a few seconds. In your own
     loop, the first three steps are those of `ddp`, and are timed. A fixed cluster keeps that choice, and an elastic
     job chooses again when nodes or links change. If replicas drift apart, as on non-IID data, both fall back to
-    compressed gradients.
+    compressed gradients. On a fixed cluster, the exact strategies of the papers are candidates too.
 
     Differs from the paper: it has none. The steps that each combination needs were measured on two small models.
 

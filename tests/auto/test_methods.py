@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
@@ -16,14 +17,15 @@ from geartrain.simulator.costs.model import CostModel
 from tests.auto.jobs import FAST, job_of, make_task, plain_loop
 
 LINK = cpu_cluster(1, "100 Mbit/s", "20 us")
-BATCH = 96
+BATCH = 48
+IMAGES = torch.randn(192, 1, 32, 32, generator=torch.Generator().manual_seed(0))
 
 
 def cnn(norm=nn.Identity):
     """The convolutions have most of the compute, and the dense layers most of the parameters."""
     return nn.Sequential(
         nn.Sequential(nn.Conv2d(1, 16, 5, padding=2), norm(16), nn.Tanh()),
-        nn.Sequential(nn.Conv2d(16, 16, 5, padding=2), nn.Tanh(), nn.AvgPool2d(8), nn.Flatten()),
+        nn.Sequential(nn.Conv2d(16, 16, 5, padding=2), nn.Tanh(), nn.AvgPool2d(16), nn.Flatten()),
         nn.Sequential(nn.Linear(64, 512), nn.Tanh()),
         nn.Sequential(nn.Linear(512, 512), nn.Tanh()),
         nn.Linear(512, 4),
@@ -31,7 +33,7 @@ def cnn(norm=nn.Identity):
 
 
 def cnn_task(model=cnn, **options):
-    return make_task(model, torch.randn(384, 1, 16, 16, generator=torch.Generator().manual_seed(0)), **options)
+    return make_task(model, IMAGES, **options)
 
 
 def cnn_job(task=None, cluster=LINK, **options):
@@ -67,8 +69,7 @@ def test_vgg_on_ethernet_is_as_fast_as_with_stanza():
 @pytest.mark.parametrize("name", ["stanza", "spp", "one_weird_trick"])
 def test_chosen_method_trains_evaluates_and_resumes_like_a_plain_loop(name, only, tmp_path):
     only(name)
-    task = cnn_task()
-    task = cnn_task(eval_data=task.train_data)
+    task = cnn_task(eval_data=TensorDataset(IMAGES[:8], torch.arange(8) % 4))
     options = {"strategy": "auto:exact=true", "engine": "simulated", "cluster": LINK, "workers": 4, "batch": BATCH}
     first = gt.train(task, **options, steps=1, out=tmp_path)
     assert parse_choice(first.chosen).name == name
@@ -99,6 +100,7 @@ def test_method_that_refuses_the_task_is_left_out(only):
 
 
 @pytest.mark.extended
+@pytest.mark.preflight
 def test_method_that_fails_in_the_preflight_check_is_left_out(only, monkeypatch):
     def fail(self, ctx, task):
         raise StrategyError("it cannot train this model")

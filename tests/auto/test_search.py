@@ -136,9 +136,10 @@ def test_auto_pipelines_a_model_that_fits_on_no_node():
 
 @pytest.mark.slow
 @pytest.mark.emu
-def test_torchrun_trains_on_the_second_node_or_splits_the_model(tmp_path):
+@pytest.mark.parametrize(("script", "processes"), [("launched_nodes", 2), ("launched_method", 3)])
+def test_torchrun_trains_what_auto_chooses(script, processes, tmp_path):
     # torchrun listens on all interfaces, so it gets a network of its own.
     command = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     command += [sys.executable, "-m", "torch.distributed.run", "--master-addr", "127.0.0.1", "--master-port", "29500"]
-    command += ["--nproc-per-node", "2", "-m", "tests.auto.launched_nodes", str(tmp_path)]
+    command += ["--nproc-per-node", str(processes), "-m", f"tests.auto.{script}", str(tmp_path)]
     subprocess.run(command, cwd=Path(__file__).parents[2], check=True, timeout=300)
