@@ -8,7 +8,7 @@ from torch import nn
 
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
-from geartrain.auto import rule
+from geartrain.auto import methods, rule
 from geartrain.auto import run_choice as auto_choice
 from geartrain.auto.choice import choose
 from geartrain.auto.hardware import Hardware
@@ -70,7 +70,9 @@ def test_a_fixed_cluster_keeps_its_choice_and_its_shares_when_it_slows_down(even
     assert torch.equal(weights(result), weights(by_hand))
 
 
-def test_a_model_that_does_not_fit_is_trained_in_shards():
+def test_a_model_that_does_not_fit_is_trained_in_shards(monkeypatch):
+    monkeypatch.setattr(methods, "exact_methods", tuple)  # `test_methods.py` trains those
+
     def deep_mlp():
         layers = [nn.Sequential(nn.Tanh(), nn.Linear(512, 512)) for _ in range(8)]
         return nn.Sequential(nn.Linear(64, 512), *layers, nn.Linear(512, 4))

@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
 from benchmarks.speed.auto_large import LLAMA_1B, LLAMA_8B, gpu_cluster
+from geartrain.auto import methods
 from geartrain.auto.choice import choose, parse_choice
 from geartrain.common.errors import InsufficientMemoryError
 from tests.auto.jobs import FAST, SLOW, UNEQUAL, deep_mlp, job_of, make_task, plain_loop, with_memory
@@ -92,7 +93,8 @@ def test_auto_is_never_predicted_to_lose_to_one_worker(bandwidth):
         (with_memory(cpu_cluster(1, "100 Mbit/s", "0 us"), "5 MiB"), deep_mlp, 12, 3, "parallel"),
     ],
 )
-def test_the_choice_is_trained_and_resumed(cluster, model, batch, workers, name, tmp_path):
+def test_the_choice_is_trained_and_resumed(cluster, model, batch, workers, name, tmp_path, monkeypatch):
+    monkeypatch.setattr(methods, "exact_methods", tuple)  # `test_methods.py` trains those
     task = make_task(model) if model else make_task()
     options = {"strategy": "auto", "engine": "simulated", "cluster": cluster, "workers": 3, "batch": batch}
     first = gt.train(task, **options, steps=3, out=tmp_path)
