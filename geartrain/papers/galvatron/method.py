@@ -102,7 +102,7 @@ class GalvatronCostModel(LayoutSearchCostModel):
     """The cost of a step of `galvatron`, and of its search."""
 
     def planning_seconds(self, workload: Workload, num_workers: int) -> float:
-        return 2.0 + 0.1 * len(workload.blocks) * num_workers**0.5  # VGG-16 takes over 3 s on 4 workers
+        return 2.0 + 0.1 * len(workload.blocks) * math.sqrt(num_workers)  # VGG-16 takes over 3 s on 4 workers
 
 
 @describes(Galvatron)
