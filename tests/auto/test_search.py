@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
 from benchmarks.speed.auto_large import LLAMA_1B, LLAMA_8B, gpu_cluster
+from geartrain.auto import methods
 from geartrain.auto.choice import choose, parse_choice
 from geartrain.common.errors import InsufficientMemoryError
 from tests.auto.jobs import FAST, SLOW, UNEQUAL, deep_mlp, job_of, make_task, plain_loop, with_memory
@@ -92,7 +93,8 @@ def test_auto_is_never_predicted_to_lose_to_one_worker(bandwidth):
         (with_memory(cpu_cluster(1, "100 Mbit/s", "0 us"), "5 MiB"), deep_mlp, 12, 3, "parallel"),
     ],
 )
-def test_the_choice_is_trained_and_resumed(cluster, model, batch, workers, name, tmp_path):
+def test_the_choice_is_trained_and_resumed(cluster, model, batch, workers, name, tmp_path, monkeypatch):
+    monkeypatch.setattr(methods, "exact_methods", tuple)  # `test_methods.py` trains those
     task = make_task(model) if model else make_task()
     options = {"strategy": "auto", "engine": "simulated", "cluster": cluster, "workers": 3, "batch": batch}
     first = gt.train(task, **options, steps=3, out=tmp_path)
@@ -136,9 +138,10 @@ def test_auto_pipelines_a_model_that_fits_on_no_node():
 
 @pytest.mark.slow
 @pytest.mark.emu
-def test_torchrun_trains_on_the_second_node_or_splits_the_model(tmp_path):
+@pytest.mark.parametrize(("script", "processes"), [("launched_nodes", 2), ("launched_method", 3)])
+def test_torchrun_trains_what_auto_chooses(script, processes, tmp_path):
     # torchrun listens on all interfaces, so it gets a network of its own.
     command = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     command += [sys.executable, "-m", "torch.distributed.run", "--master-addr", "127.0.0.1", "--master-port", "29500"]
-    command += ["--nproc-per-node", "2", "-m", "tests.auto.launched_nodes", str(tmp_path)]
+    command += ["--nproc-per-node", str(processes), "-m", f"tests.auto.{script}", str(tmp_path)]
     subprocess.run(command, cwd=Path(__file__).parents[2], check=True, timeout=300)
