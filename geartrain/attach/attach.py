@@ -232,9 +232,9 @@ def _add_checkpoints(
     role = driver.ctx.node_role
     if not role.is_elastic and folder is None and every is None and not resume:
         return
-    from geartrain.attach.checkpoints import CheckpointOptions, LoopCheckpointer  # most loops need none
+    from geartrain.attach.checkpoints import LoopCheckpointer, LoopCheckpointOptions  # most loops need none
 
-    options = CheckpointOptions.parse(folder, every, resume)
+    options = LoopCheckpointOptions.parse(folder, every, resume)
     if role.owns_run:
         driver.observer = LoopCheckpointer(driver, scaler, options)
 

@@ -49,7 +49,7 @@ _finished_jobs = Counter[Path]()
 
 
 @dataclass(frozen=True, kw_only=True)
-class CheckpointOptions:
+class LoopCheckpointOptions:
     """The arguments of `attach` that concern checkpoints.
 
     Attributes:
@@ -64,7 +64,7 @@ class CheckpointOptions:
     resume: bool | Path
 
     @classmethod
-    def parse(cls, folder: object, every: object, resume: object) -> CheckpointOptions:
+    def parse(cls, folder: object, every: object, resume: object) -> LoopCheckpointOptions:
         """Raises `ConfigurationError` if an argument is invalid."""
         if not isinstance(folder, str | os.PathLike | None):
             raise ConfigurationError(f"checkpoint_dir must be the path of a folder, got {folder!r}")
@@ -101,7 +101,7 @@ def _default_parent() -> Path:
 class LoopCheckpointer(StepObserver):
     """Resumes a run if the user has asked for that, and saves periodically and when the loop stops before its end."""
 
-    def __init__(self, driver: StepDriver, scaler: GradScaler | None, options: CheckpointOptions) -> None:
+    def __init__(self, driver: StepDriver, scaler: GradScaler | None, options: LoopCheckpointOptions) -> None:
         self._driver = driver
         self._scaler = scaler
         self._options = options
