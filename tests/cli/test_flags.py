@@ -134,6 +134,7 @@ FLAGS = {
         "--layer-groups",
         "--log-every",
         "--log-to",
+        "--main",
         "--lr-scale",
         "--micro-batch",
         "--out",
