@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from geartrain.common.options import Option
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.table_format import build_table
 from geartrain.core.trace.run_files import pretty_json
@@ -192,7 +193,7 @@ class RecordedPapers(Result):
             rows.append([result.name, *numbers, findings.basis])
         yield _display_table(ResultTable("", ["name", "ours", "paper", "baseline", "basis"], rows))
         yield Paragraph("")
-        yield Paragraph("Nothing ran on a GPU. --details says what each number measures.")
+        yield Paragraph(f"Nothing ran on a GPU. {Option('details')} says what each number measures.")
         if details:
             for result in self.results:
                 yield Paragraph("")
