@@ -110,14 +110,13 @@ class MethodSearch:
 
     Args:
         time_to_beat: The seconds per step of the best candidate so far.
-        replicated_time: Those of the best that does not split the model, and has memory to spare.
+        replicated: The best that does not split the model and has memory to spare, if any.
     """
 
-    def __init__(self, job: AutoJob, *, time_to_beat: float, replicated_time: float) -> None:
+    def __init__(self, job: AutoJob, *, time_to_beat: float, replicated: AutoCandidate | None) -> None:
         self._job = job
         self._limit = time_to_beat / rule.TOLERANCE
-        # Splitting a model restricts the user's code, so it must gain as much as in the layout search.
-        self._split_limit = min(self._limit, replicated_time / rule.MIN_GAIN)
+        self._replicated = replicated
         self._formula_budget = _Budget(FORMULA_SECONDS)
         self._planner_budget = _Budget(PLANNER_SECONDS)
 
@@ -129,8 +128,7 @@ class MethodSearch:
             starts = [start for start in starts if self._suits_job(start, search)]
             for start in sorted(starts, key=lambda start: self._least_work(start, search)):
                 for candidate in self._candidates(start, search):
-                    limit = self._split_limit if candidate.strategy.splits_model else self._limit
-                    if candidate.time_to_quality < limit:
+                    if self._is_worthwhile(candidate):
                         found.append(candidate)
 
         while found:
@@ -142,6 +140,17 @@ class MethodSearch:
             # Checking is slow, and other options of the same method would most likely fail too.
             found = [candidate for candidate in found if candidate.method is not preferred.method]
         return None
+
+    def _is_worthwhile(self, candidate: AutoCandidate) -> bool:
+        if candidate.time_to_quality >= self._limit:
+            return False
+        if self._replicated is None or not candidate.strategy.splits_model:
+            return True
+        # Splitting a model restricts the user's code, so it must gain as much as in the layout search.
+        baseline = self._replicated.prediction
+        if candidate.prediction.spec.casts_parameters:  # compare at the same precision
+            baseline = predict(baseline.spec.with_cast_parameters())
+        return rule.MIN_GAIN * candidate.time_to_quality < baseline.step_time
 
     # --- predicting ---
 

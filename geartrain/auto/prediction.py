@@ -104,8 +104,7 @@ def _is_faster_only_by_precision(found: PredictedLayout, trained: ChosenRun) -> 
     """Return whether `trained` would be as fast as `found` if it cast its parameters, as sharded layouts do."""
     if trained.spec.casts_parameters or not found.prediction.spec.casts_parameters:
         return False
-    workload = trained.spec.framework_profile.adapt_workload(trained.spec.workload, casts_parameters=True)
-    return _is_as_fast(predict(replace(trained.spec, workload=workload)), trained, found)
+    return _is_as_fast(predict(trained.spec.with_cast_parameters()), trained, found)
 
 
 def _with_line(choice: ChosenRun, label: str, text: str) -> ChosenRun:

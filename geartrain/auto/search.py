@@ -102,7 +102,8 @@ class AutoSearch:
             if len(ranks) > 1 and rule.TOLERANCE * self._subsets.ideal_step_time(ranks) < time_to_beat:
                 searches += self._searches_on(ranks)
         replicated = [each for each in known if each.has_spare_memory and not each.strategy.splits_model]
-        methods = MethodSearch(self._job, time_to_beat=time_to_beat, replicated_time=_shortest_time(replicated))
+        fastest = min(replicated, key=lambda candidate: candidate.time_to_quality, default=None)
+        methods = MethodSearch(self._job, time_to_beat=time_to_beat, replicated=fastest)
         return methods.best(searches)
 
     def _find_exact(self, worker_sets: list[Ranks], known: list[AutoCandidate]) -> list[AutoCandidate]:

@@ -131,7 +131,7 @@ def test_declared_work_stays_within_the_budget(monkeypatch):
     search = methods.CandidateSearch(job, job.all_ranks, ddp.spec.cluster)
     assert search.plain.fits
     monkeypatch.setattr(type(ddp.spec), "resolve_strategy", record)
-    methods.MethodSearch(job, time_to_beat=1.0, replicated_time=1.0).best([search])
+    methods.MethodSearch(job, time_to_beat=1.0, replicated=None).best([search])
     assert 0 < sum(planned) <= methods.PLANNER_SECONDS
 
 

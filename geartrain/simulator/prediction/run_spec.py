@@ -111,6 +111,10 @@ class RunSpec:
         adapted = self.framework_profile.adapt_workload(self.workload, casts_parameters=is_sharded)
         return self.workload.autocast and not adapted.autocast
 
+    def with_cast_parameters(self) -> RunSpec:
+        """Return the run with 16-bit parameters instead of autocast, as sharded layouts are predicted."""
+        return replace(self, workload=self.framework_profile.adapt_workload(self.workload, casts_parameters=True))
+
     @property
     def samples_clients(self) -> bool:
         """Whether each round draws new clients, which have to download the model."""
