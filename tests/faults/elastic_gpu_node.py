@@ -92,7 +92,7 @@ class NodeScript:
         if self.step == REQUEST_STEP:
             Path(f"{self.name}-running").touch()
             wait_until(lambda: any(peer.download or peer.state is NodeState.WAITING for peer in waiting()))
-        if self.step == JOIN_STEP:
+        if self.step == JOIN_STEP and len(node.record.members) == 1:
             wait_until(lambda: any(peer.state in (NodeState.WAITING, NodeState.CAUGHT_UP) for peer in waiting()))
 
     def _record(self, node, step):
