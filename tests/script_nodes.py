@@ -78,7 +78,7 @@ def _run_node(script, node, invite, folder):
 
 
 def run_nodes(script, server, folder, *, join_step=7, count=2, may_fail=False):
-    """Call `script(node)` on each node. All but the first, the main node, start at `join_step`, or if that is None, at once."""
+    """Call `script(node)` on each node. The first is the main node. Others start at `join_step`, or at once."""
     start_fork_server()
     context = multiprocessing.get_context("forkserver")
     may_join = context.Event()
