@@ -220,6 +220,20 @@ def test_a_closure_may_run_backward_and_clip():
     torch.testing.assert_close(run(main), [expected, expected])
 
 
+@pytest.mark.extended
+def test_a_compiled_model_looks_ahead_from_the_delivery_of_its_batch():
+    def main(ctx):
+        parts = Parts()
+        compiled = torch.compile(parts.model, backend="eager", fullgraph=True)
+        with parts.attach(ctx) as job:
+            for step in job.steps(4):
+                mean_loss(compiled, samples(step, ctx.rank)).backward()
+                parts.update()
+        return parts.weights()
+
+    torch.testing.assert_close(run(main)[0], plain_history(4)[-1])
+
+
 def test_a_job_moves_between_exchanges_with_the_same_state():
     def main(ctx):
         parts = Parts()

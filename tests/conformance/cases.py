@@ -37,6 +37,7 @@ VARIANTS = {
         "ddp:codec=int8,block_size=4,error_feedback=true,bucket_size=64B",
         "ddp:codec=int4,block_size=2,aggregator=median,overlap=false",
         "ddp:codec=random_k,density=0.5,error_feedback=true,bucket_size=64B",
+        "ddp:codec=int4,block_size=4,delay=1,bucket_size=64B",
     ],
     "fsdp": [
         "fsdp",
