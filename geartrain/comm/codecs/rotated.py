@@ -72,13 +72,14 @@ class RotatedInt4(BlockwiseInt):
         return self._quantize_into
 
     def _quantize(self, blocks: Tensor) -> tuple[Tensor, Tensor]:
-        columns = blocks.new_empty(blocks.T.shape)
-        rotated = _hadamard_transform(torch.mul(blocks.T, _signs(self.block_size, blocks.device), out=columns)).T
+        # On a CPU, only a plain copy transposes quickly.
+        columns = blocks.new_empty(blocks.T.shape).copy_(blocks.T)
+        rotated = _hadamard_transform(columns.mul_(_signs(self.block_size, blocks.device))).T
         # The rotation is not normalized, so the norm of a block is the root mean square of the rotated one.
         steps = torch.linalg.vector_norm(blocks, dim=1, keepdim=True).mul_(_SPACING)
         rotated.div_(steps.clamp(min=_TINY))
         levels = rotated.floor().clamp_(-8, 7)
-        codes = levels.to(torch.int8, memory_format=torch.contiguous_format).add_(8).view(torch.uint8)
+        codes = levels.contiguous().to(torch.int8).add_(8).view(torch.uint8)
         # In units of a step, <y, y> is block_size / spacing^2, and the inverse rotation divides by block_size.
         products = rotated.mul_(levels.add_(0.5)).sum(dim=1).clamp_(min=1)
         return steps.view(-1).div_(products.mul_(_SPACING**2)), codes
