@@ -144,6 +144,8 @@ class ShardedLoader:
             position.index = 0
         if driver.plan.steps_per_epoch is not None:
             driver.set_length(driver.step + max(0, len(remaining) * driver.plan.steps_per_epoch - position.index))
+        if not remaining:  # such as range(4, 4), in a script that resumes after its last epoch
+            return
         while position.epoch < epochs.stop:
             if driver.begin_step() is None or position.epoch >= epochs.stop:
                 return

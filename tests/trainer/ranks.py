@@ -11,6 +11,7 @@ from geartrain.core.control_plane import (
     CoordinationMessage,
     WorkerLost,
 )
+from geartrain.core.node_role import NodeRole
 from geartrain.core.trace.rank_log import RankLog
 
 
@@ -37,6 +38,7 @@ class Ranks:
                 seed=0,
                 uses_meta_tensors=False,
                 adapter=None,
+                node_role=NodeRole.FIXED,
                 control_plane=control_plane,
                 clock=control_plane,
             )
