@@ -18,8 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.usercode.loader import load_user_class, user_module_path
-from geartrain.common.usercode.trust_policy import check_code_trusted
 from geartrain.core.task.pickling import CloudpickleMixin
 
 _WORDS = {"true": True, "false": False, "none": None}
@@ -95,6 +93,10 @@ def as_user_part(value: Any, base_name: str, key: str) -> UserPart:
 
 
 def _parse(text: str, base: type, key: str) -> UserPart:
+    # Most strategies have no part of the user's, and load faster without these.
+    from geartrain.common.usercode.loader import load_user_class
+    from geartrain.common.usercode.trust_policy import check_code_trusted
+
     source, *items = re.split(r"\+(?=\w+=)", text)
     arguments = {}
     for item in items:
@@ -120,6 +122,8 @@ def _import_class(source: str, key: str) -> type:
 
 
 def _source_of(cls: type) -> str:
+    from geartrain.common.usercode.loader import user_module_path
+
     location = user_module_path(cls.__module__) or cls.__module__
     if location == "__main__":  # which is another module in a later process
         location = getattr(sys.modules["__main__"], "__file__", location)

@@ -1,4 +1,7 @@
-"""Pickling of objects that hold user code, such as lambdas or classes defined in a notebook."""
+"""Pickling of objects that hold user code, such as lambdas or classes defined in a notebook.
+
+The loader of users' files is imported only when something is pickled, which a user's own loop never does.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,6 @@ from typing import Any, Self
 
 from geartrain.common.data_pickler import DataPickler
 from geartrain.common.errors import TaskError
-from geartrain.common.usercode.loader import add_import_folder, import_folders, import_user_file, user_module_path
 from geartrain.core.task.rng import fork_rng
 
 
@@ -22,6 +24,8 @@ class CloudpickleMixin:
     """The module of the user's file that gave the object."""
 
     def __reduce__(self) -> tuple[Any, ...]:
+        from geartrain.common.usercode.loader import import_folders
+
         buffer = io.BytesIO()
         pickler = UserCodePickler(buffer)
         try:
@@ -61,12 +65,16 @@ class UserCodePickler(DataPickler):
         return super().reducer_override(obj)
 
     def _add_user_file(self, module_name: str | None) -> None:
+        from geartrain.common.usercode.loader import user_module_path
+
         path = user_module_path(module_name)
         if path:
             self.user_files.add(path)
 
 
 def _unpickle(folders: list[Path], user_files: list[Path], payload: bytes) -> Any:
+    from geartrain.common.usercode.loader import add_import_folder, import_user_file
+
     for folder in folders:
         add_import_folder(folder)
     for path in user_files:

@@ -14,7 +14,6 @@ from operator import attrgetter
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.input_files import validate_data
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 from geartrain.core.trace.rank_log import BlockedInterval, CommOp, OpKey, RankLog, RunRecord, StepLogEntry
 
@@ -51,6 +50,8 @@ def _encode_entry(value: Any) -> dict[str, Any]:
 
 def load_log_segment(data: bytes) -> LogSegment:
     """Parse the output of `dump_log_segment`. Raises `ValueError` if the data is corrupt or of another type."""
+    from geartrain.common.input_files import validate_data  # only a resumed run needs it
+
     try:
         return validate_data(LogSegment, load_tagged_json(data), "the file", "log segment", ConfigurationError)
     except ConfigurationError as error:
