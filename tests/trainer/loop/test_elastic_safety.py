@@ -54,6 +54,7 @@ class Script(gt.Callback):
             time.sleep(0.3 * step)
 
     def loss(self, model, indices):
+        time.sleep(0.005 * len(indices))  # with equal speeds, no node stands by
         return mean_loss(model, indices) * (math.nan if self.step in self.bad_steps else 1)
 
 
