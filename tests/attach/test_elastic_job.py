@@ -165,6 +165,7 @@ def stoppable_loop(node, attach, stop, skipped_steps=()):
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     if node is not None:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # and the fork server blocks it
     job = attach(model, optimizer, schedulers=[scheduler])
     with suppress(KeyboardInterrupt):
         for step in job.steps(20, batch_size=12):
