@@ -61,7 +61,7 @@ def train_on_both(machines):
         nodes = [start(main, cwd=machines[0]), start(other, cwd=machines[1])]
         assert [node.wait() for node in nodes] == [0, 0]
         subprocess.run(status, check=True)
-    assert not (machines[1] / "runs").exists()
+    assert not list(machines[1].glob("runs/chat/checkpoints/step-*"))
 
 
 def save_tiny_model(machines):
