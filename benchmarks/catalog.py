@@ -199,7 +199,7 @@ BENCHMARKS = (
         "elastic-chaos",
         "faults.elastic_chaos:survival",
         15,
-        "100 random faults of the nodes and servers of elastic jobs",
+        "150 random faults of the nodes and servers of elastic jobs",
         timed=True,
         needs=f"{NAMESPACES}, nftables and nats-server",
     ),
