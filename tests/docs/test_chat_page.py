@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from tests.docs.pages import PAGES, find_examples
 from tests.job_server import require_nats_server
@@ -62,6 +63,9 @@ def train_on_both(machines):
         assert [node.wait() for node in nodes] == [0, 0]
         subprocess.run(status, check=True)
     assert not list(machines[1].glob("runs/chat/checkpoints/step-*"))
+
+    first, second = (load_file(folder / "runs/chat/model/adapter_model.safetensors") for folder in machines)
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
 
 
 def save_tiny_model(machines):
