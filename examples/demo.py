@@ -120,7 +120,7 @@ class SecondNode(gt.Callback):
 
     def start(self) -> None:
         command = [sys.executable, "-m", "geartrain", "train", "--task", "digits", "--device", "cpu"]
-        command += ["--join", str(self.invite)]
+        command += ["--join", str(self.invite), "--out", str(self.invite.parent / "second-node")]
         with self.log_path.open("w") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, "OMP_NUM_THREADS": "1"})
 
