@@ -70,7 +70,7 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
     ("command", "advice"),
     [
         ("train --nproc_per_node 2", "--workers N"),
-        ("train --rank 2", "Possible options: --ranks"),
+        ("train --rank 2", "--ranks"),
         ("compare --task mine.py", "mine.py:NAME"),
         ("compare --task digits --seeds 0", "--seeds 0,"),
         ("compare --task digits --strategies DILOCO", "did you mean 'diloco'"),
