@@ -227,7 +227,7 @@ class Replay:
 
     def _load(self, replica: _Replica, entry: TraceEntry) -> None:
         period = self._method.period or 1
-        candidates = []
+        candidates = list(self._shared_models[entry.step])  # the final model, if the job has ended during a period
         for step in (entry.step, entry.step - self._method.delay):  # a delayed round may still be open
             candidates += self._shared_models[step - step % period]
         replica.shared = min(candidates, key=lambda shared: abs(checksum(shared.weights) - entry.checksum))
