@@ -608,7 +608,7 @@ class JobNode(NodeSession):
             self._protocol.leave(error or self._leave_failure)
         for membership in self._memberships:
             if membership.exchange is not None:
-                membership.exchange.group.abort("this node has left")
+                membership.exchange.group.abort("a member has left")
                 self._close_exchange(membership.exchange)
         super().close(error)
         self._memberships = ()

@@ -200,7 +200,7 @@ class NodeSession(ElasticNode):
         def reason_to_abort() -> str | None:
             is_overdue = num_nodes > 1 and time.monotonic() > self._leave_time + LEAVE_SECONDS
             if is_overdue or self._leave_failure is not None:
-                return "this node is leaving"
+                return "a member is leaving"
             return None if protocol is None else protocol.reason_to_abort(record)
 
         group = ElasticGroup(self._transport.channel(name, addresses, positions), self._recorder)
@@ -301,7 +301,7 @@ class NodeSession(ElasticNode):
         if self._protocol is not None:
             self._protocol.leave(failure)
         if self._monitor.exchange is not None:
-            self._monitor.exchange.group.abort("this node has left")
+            self._monitor.exchange.group.abort("a member has left")
 
     def close(self, error: str | None = None) -> None:
         error = error or self._leave_failure
