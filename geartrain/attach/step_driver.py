@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +33,8 @@ from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 if TYPE_CHECKING:
     from geartrain.attach.hook_dispatch import HookDispatcher
     from geartrain.attach.loss_guard import LossGuard
+
+logger = logging.getLogger(__name__)
 
 _MEASURED_STEPS = 5
 """Under `auto`, workers divide the batch by their speeds once, after this many steps. Chosen, not measured."""
@@ -134,6 +137,8 @@ class StepDriver:
         self._meter = SpeedMeter()
         self._group: dist.ProcessGroup | None = None
         self._has_started = False
+        self._num_skipped_batches = 0
+        self._has_resumed_in_epoch = False
         # It fails on a single sample.
         has_batch_norm = any(isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d) for module in self._model.modules())
         self._min_samples = 2 if has_batch_norm else 1
@@ -368,9 +373,30 @@ class StepDriver:
         # An epoch may end in the middle of an accumulation, whose gradients all workers then carry over.
         is_carried_over = ends_epoch and self.dispatcher.has_unsynced_gradients
         has_waiting_peers = self.ctx.node_role.is_elastic or not (ends_epoch or self.is_alone)
-        if has_waiting_peers and not self.dispatcher.has_stepped and not is_carried_over:
-            self._skip_batch()
+        if not self.dispatcher.has_stepped and not is_carried_over:
+            if self.ctx.node_role.owns_run:
+                self._count_skipped_batch(is_refused=has_waiting_peers and not self.ctx.node_role.is_elastic)
+            if has_waiting_peers:
+                self._skip_batch()
         self._end_step()
+
+    def _count_skipped_batch(self, *, is_refused: bool) -> None:
+        """Report a step without an update, and refuse a loop that skips to a position that the job has restored."""
+        has_gradients = self.dispatcher.is_in_step
+        if has_gradients and not self.ctx.node_role.is_elastic:  # the loop may be accumulating them
+            return
+        has_only_skipped = self._num_skipped_batches == self.num_ended_steps and not has_gradients
+        # A single batch may be a bad one, such as that on which the script has crashed.
+        if self._has_resumed_in_epoch and has_only_skipped and (self.num_ended_steps > 0 or is_refused):
+            raise RunError(
+                "the loop skips its first batches, but the job has already resumed at its position in the epoch, so "
+                "these steps would be lost.\n"
+                "  remove the code that skips batches after resuming, such as `if step < resume_step: continue`",
+                step=self.step,
+            )
+        self._num_skipped_batches += 1
+        if self._num_skipped_batches == 1 and self.ctx.rank == 0 and not is_refused:
+            logger.warning("The loop has skipped its batch in step %d, which still counts as a step", self.step + 1)
 
     def _skip_batch(self) -> None:
         """Handle an iteration in which the loop has not stepped its optimizer."""
@@ -425,6 +451,12 @@ class StepDriver:
         """Run the strategy's last exchanges."""
         self.end_step_if_taken()
         self._restore_schedules()
+        if self._num_skipped_batches > 0 and self.ctx.rank == 0:
+            logger.warning(
+                "The loop has skipped %d of its %d steps, without an update",
+                self._num_skipped_batches,
+                self.num_ended_steps,
+            )
         self.observer.finish(is_complete=self._length is not None and self.step >= self._length)
         self._finish()
 
@@ -608,3 +640,4 @@ class StepDriver:
         """Restore the result of `state_dict`."""
         self.load_shared_state_dict(state)
         self.position.local_samples_read = state["local_samples_read"]
+        self._has_resumed_in_epoch = self.position.index > 0

@@ -307,3 +307,31 @@ def test_a_mean_can_be_weighted_by_the_samples_of_each_worker():
             return job.mean(value), job.mean(value, weight=[3, 1][ctx.rank])
 
     assert run(script) == [(3, 2)] * 2
+
+
+def resume_and_skip(skipped):
+    """Resume after 3 of an epoch's 8 batches, skip some of the rest, and return the rows that were trained on."""
+    model, optimizer, job = start()
+    loader = job.shard(DataLoader(range(16), 2))
+    state = job.state_dict()
+    state["job"].update(step=3, index=3)
+    job.load_state_dict(state)
+    trained = []
+    with job:
+        for index, rows in enumerate(loader):
+            if index in skipped:
+                continue
+            take_step(model, optimizer, rows)
+            trained += rows.tolist()
+    return trained
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_skipping_to_a_position_that_the_job_has_restored_is_refused(workers):
+    with pytest.raises(GeartrainError, match="resume_step"):
+        run(lambda ctx: resume_and_skip(range(3)), workers)
+
+
+def test_bad_batches_may_be_skipped_after_resuming_and_are_reported(caplog):
+    assert run(lambda ctx: resume_and_skip([0, 2, 3]), 1) == [[8, 9, 14, 15]]
+    assert [record.args for record in caplog.records if record.name.endswith("step_driver")] == [(4,), (3, 5)]
