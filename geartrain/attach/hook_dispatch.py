@@ -74,6 +74,8 @@ class HookDispatcher:
         scaler_view: What a `GradScaler` gets in place of the optimizer, if the strategy controls the step.
         assigned_weight: This worker's batch weight, if the job divides the batches.
         has_stepped: Whether an optimizer has stepped since `begin_iteration`.
+        needs_batch: Whether the loop may train only on the batches of a sharded loader.
+        has_batch: Whether that loader has yielded a batch for the open step.
         num_uncounted_steps: The strategy's steps since the job last reset this number.
         compute_seconds: The time of a timed iteration so far, without that in the strategy.
         is_syncing: Whether the strategy is synchronizing gradients right now.
@@ -114,6 +116,9 @@ class HookDispatcher:
         self.has_user_batch_weight = isinstance(loop.batch_weight, ValidatedBatchWeight)
         self.assigned_weight: float | None = None
         self.has_stepped = False
+        self.needs_batch = False
+        self.has_batch = False
+        self._has_backward_without_batch = False  # since the last batch
         self.num_uncounted_steps = 0
         self.compute_seconds = 0.0
         self.is_syncing = False
@@ -221,6 +226,7 @@ class HookDispatcher:
 
     def on_batch(self, *, is_last: bool = False) -> None:
         """Call when the loop gets a batch, with whether an evaluation or the end of an epoch follows its step."""
+        self._has_backward_without_batch = False
         if self.look_ahead is not None:
             self.look_ahead.on_batch(is_last=is_last)
 
@@ -253,6 +259,7 @@ class HookDispatcher:
             self._end_strategy_step()
         self.scale_gradients(1.0)
         self._in_iteration = False
+        self.has_batch = False
 
     def scale_gradients(self, factor: float) -> None:
         """Multiply the gradients of the following backward passes by `factor`, before they are accumulated.
@@ -357,6 +364,7 @@ class HookDispatcher:
             )
         if not self._in_backward:  # PyTorch has no hook for the start of backward, so the first gradient marks it
             self._check_in_iteration()
+            self._has_backward_without_batch = self.needs_batch and not self.has_batch
             self._in_backward = True
             self._has_run_backward = True
             self._backward_count += 1
@@ -490,6 +498,13 @@ class HookDispatcher:
             self._sync_gradients()
 
     def _begin_optimizer_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        if self._has_backward_without_batch:
+            raise StrategyError(
+                "the loop trains on a batch that is not the current one of job.shard's loader, so the job can neither "
+                "divide nor count it.\n"
+                "  loop over that loader itself, without skip_first_batches or reading ahead: it resumes its own "
+                "position;\n  to train on other data, call job.finish() first"
+            )
         self._check_trainable_parameters_unchanged(optimizer)
         if not has_closure:
             self.sync_pending_gradients()

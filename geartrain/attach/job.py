@@ -125,6 +125,7 @@ class AttachedJob:
             loss_reduction=loss_reduction,
             coupled_loss=_checked_coupled_loss(coupled_loss),
         )
+        self.driver.dispatcher.needs_batch = True
         for scheduler in self.driver.schedulers:
             if hasattr(scheduler, "split_batches"):  # Accelerate's would otherwise step once for each process
                 scheduler.split_batches = True

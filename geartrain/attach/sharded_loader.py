@@ -152,6 +152,7 @@ class ShardedLoader:
             epoch = position.epoch
             if position.index > 0:
                 driver.enter_running_epoch()
+            driver.dispatcher.has_batch = False  # the script may have peeked at one
             yield epoch
             driver.end_step_if_taken()
             if not driver.has_ended:
@@ -199,6 +200,7 @@ class ShardedLoader:
             driver.note_loaded_step(ends_epoch=ends_epoch)
             driver.on_step_end = partial(self._advance, samples)
             ticket = driver.num_ended_steps
+            driver.dispatcher.has_batch = True
             driver.dispatcher.on_batch(is_last=ends_epoch)
             yield LoadedStep(
                 epoch=epoch,

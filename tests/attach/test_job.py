@@ -335,3 +335,31 @@ def test_skipping_to_a_position_that_the_job_has_restored_is_refused(workers):
 def test_bad_batches_may_be_skipped_after_resuming_and_are_reported(caplog):
     assert run(lambda ctx: resume_and_skip([0, 2, 3]), 1) == [[8, 9, 14, 15]]
     assert [record.args for record in caplog.records if record.name.endswith("step_driver")] == [(4,), (3, 5)]
+
+
+@pytest.mark.parametrize("peeks", [False, True])
+def test_an_update_that_bypasses_the_sharded_loader_is_refused(peeks):
+    def script(ctx):
+        model, optimizer, job = start()
+        loader = job.shard(DataLoader(range(16), 2))
+        if peeks:
+            next(iter(loader))
+        with pytest.raises(GeartrainError, match="skip_first_batches"), job:
+            for _ in job.epochs(1):
+                for rows in DataLoader(loader.dataset, batch_sampler=loader.batch_sampler):
+                    take_step(model, optimizer, rows)
+        return flat_weights(model)
+
+    torch.testing.assert_close(run(script, 1), [flat_weights(make_model())])
+
+
+def test_the_gradients_of_the_last_batch_may_be_applied_after_the_loop():
+    def script(ctx):
+        model, optimizer, job = start()
+        with job:
+            for rows in job.shard(DataLoader(range(4), 4)):
+                model(INPUTS[rows]).square().mean().backward()
+            optimizer.step()
+        return flat_weights(model)
+
+    assert not torch.equal(run(script, 1)[0], flat_weights(make_model()))
