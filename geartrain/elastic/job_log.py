@@ -25,6 +25,8 @@ class JobLog:
         self._main_id: str | None = None
         self._last_event = 0
         self._members: list[str] = []
+        self._has_lost_node = False  # since dropped samples were last logged
+        self._dropped_samples = 0
         self._notice_times: dict[str, float] = {}
 
     def update(self) -> None:
@@ -48,7 +50,15 @@ class JobLog:
             is_own_exit = event.node_id == own_id and event.kind in ("left", "refused")  # its loop says why
             if event.number > self._last_event and event.kind != "joined" and not is_own_exit:
                 logger.warning("Node %s", event)
+                if event.kind != "refused":
+                    self._has_lost_node = True
             self._last_event = max(self._last_event, event.number)
+        # Only the commit after the event counts the samples.
+        if self._has_lost_node and record.dropped_samples > self._dropped_samples and record.main_id == own_id:
+            self._has_lost_node = False
+            self._dropped_samples = record.dropped_samples
+            count = expand_plural_markers(f"{record.dropped_samples} sample(s)")
+            logger.warning("The job has dropped %s so far, which their nodes did not deliver", count)
 
     def show_members(self, record: JobRecord) -> None:
         """Log the members of a step or a round that this node takes part in, if they have changed."""

@@ -17,6 +17,7 @@ from geartrain.common.job_record import JobPhase, JobRecord, JobSpec, Member
 from geartrain.elastic import observer
 from geartrain.elastic.client import Client
 from geartrain.elastic.heartbeat import encode_heartbeat
+from geartrain.elastic.job_log import JobLog
 from geartrain.elastic.presence import Presence
 from geartrain.elastic.status import summarize_job
 
@@ -170,3 +171,12 @@ def test_terminal_follows_the_job_through_a_restart_until_it_ends(job_server):
                 process.kill()
                 os.close(screen)
         assert not node.heartbeats("node")
+
+
+def test_the_main_node_logs_once_what_was_dropped_with_a_lost_node(caplog):
+    protocol = MagicMock(node=PC, notice=None)
+    log = JobLog(protocol)
+    for dropped in (0, 16, 16):
+        protocol.latest = RECORD.replace(dropped_samples=dropped)
+        log.update()
+    assert [record.args for record in caplog.records] == [RECORD.events, ("16 samples",)]
