@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.auto import rule
+from geartrain.auto import methods, rule
 from geartrain.auto.choice import choose
 from geartrain.auto.drift_deadline import DriftDeadline
 from geartrain.simulator.simulated.engine import SimulatedEngine
@@ -35,7 +35,8 @@ def test_a_running_job_may_keep_its_period_and_an_endless_one_may_lengthen_it():
 @pytest.mark.parametrize(
     ("local_data", "steps", "name"), [(False, 400, "local_sgd"), (True, 400, "ddp"), (True, 900, "local_sgd")]
 )
-def test_a_short_task_with_local_data_exchanges_gradients(local_data, steps, name):
+def test_a_short_task_with_local_data_exchanges_gradients(local_data, steps, name, monkeypatch):
+    monkeypatch.setattr(methods, "exact_methods", tuple)  # a pipeline would beat every exchange on this link
     job = job_of(SLOW, make_task(local_data=local_data), steps=steps, keeps_all_nodes=True)
     assert choose(job).strategy.name == name
 
