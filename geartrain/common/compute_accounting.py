@@ -66,6 +66,7 @@ class _ThreadOpTimingState(threading.local):
     region_cache: RegionCostCache | None = None
     callback_handler: Callable[[Callable[[], None]], None] | None = None
     paused: bool = False
+    is_inspecting: bool = False
     is_timing_forced: bool = False
     is_preempting: bool = False
 
@@ -189,6 +190,23 @@ def untimed() -> Iterator[None]:
         _thread_state.paused = previous
         if undo is not None:
             undo()
+
+
+@contextmanager
+def inspecting() -> Iterator[None]:
+    """Like `untimed`, for a check that runs only in some steps. Reading a value does not wait for the device either."""
+    previous = _thread_state.is_inspecting
+    _thread_state.is_inspecting = True
+    try:
+        with untimed():
+            yield
+    finally:
+        _thread_state.is_inspecting = previous
+
+
+def is_inspecting() -> bool:
+    """Return whether this thread is inside `inspecting`."""
+    return _thread_state.is_inspecting
 
 
 def _update_interception() -> Callable[[], bool] | None:

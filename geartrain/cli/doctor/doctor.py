@@ -23,7 +23,8 @@ from geartrain.cli.doctor.report import DoctorReport
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.runtime.launch.launcher_env import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
+from geartrain.runtime.launch.child_processes import temporary_environ
+from geartrain.runtime.launch.launcher_env import LaunchEnv, detect_launcher
 from geartrain.runtime.launch.loopback import LOOPBACK_ADDRESS
 from geartrain.runtime.launch.node_discovery import LaunchTopology, rendezvous_processes
 from geartrain.simulator.cluster.round_robin import round_robin_pairs
@@ -70,7 +71,13 @@ def doctor(
     elif Path(cluster_out).suffix != ".toml":
         raise ConfigurationError("{}: give a name that ends in .toml", Option("cluster_out", cluster_out))
 
-    report, are_reachable = _check_machines()
+    launched = detect_launcher()
+    if launched is not None:
+        report, are_reachable = _check_machines(launched)
+    else:
+        alone = _single_process_launch()
+        with temporary_environ(alone.torchrun_env()):  # later runs must not take these variables for a launcher's
+            report, are_reachable = _check_machines(alone)
     if cluster_out is None:
         return report
     if not are_reachable:
@@ -81,9 +88,8 @@ def doctor(
     return replace(report, cluster_file=Path(cluster_out), cluster_note=f"Wrote {cluster_out}: {cluster.summary}.")
 
 
-def _check_machines() -> tuple[DoctorReport | None, bool]:
+def _check_machines(launched: LaunchEnv) -> tuple[DoctorReport | None, bool]:
     """Return the report on rank 0, and on all ranks whether the machines can reach each other."""
-    launched = detect_launcher() or _single_process_launch()
     requested = requested_interface()
     store, launch_info = rendezvous_processes(launched, _RENDEZVOUS_TIMEOUT)
     rank = launched.rank
@@ -104,9 +110,8 @@ def _check_machines() -> tuple[DoctorReport | None, bool]:
 
 
 def _single_process_launch() -> LaunchEnv:
-    return LaunchEnv(
-        launcher="you", rank=0, size=1, local_rank=0, local_size=1, address=LOOPBACK_ADDRESS, port=DEFAULT_MASTER_PORT
-    )
+    """The system chooses the port, since a running job may hold the usual one."""
+    return LaunchEnv(launcher="you", rank=0, size=1, local_rank=0, local_size=1, address=LOOPBACK_ADDRESS, port=0)
 
 
 class _MachineDiagnostics:

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from geartrain.common.compute_accounting import untimed
+from geartrain.common.compute_accounting import inspecting
 from geartrain.common.torch_compat.autograd_graph import (
     constant_factor,
     constant_operand,
@@ -188,7 +188,7 @@ class MissingCountWarning:
         if self._remaining_passes == 0:
             return
         self._remaining_passes -= 1
-        with untimed():
+        with inspecting():
             has_varying_count = self._check.has_varying_count(loss, num_samples)
         if has_varying_count:
             self._remaining_passes = 0

@@ -243,7 +243,7 @@ class OpTimingMode(DispatchMode):
                 if self.op_log is not None:
                     self.op_log.costs.append(op_cost)
                 self._advance_clock(op_cost)
-        elif func is TENSOR_ITEM_OP and self._op_times.queued and not compute_accounting.is_op_timing_paused():
+        elif func is TENSOR_ITEM_OP and self._op_times.queued and not compute_accounting.is_inspecting():
             if self.op_log is not None:
                 self.op_log.costs.append(HOST_SYNC)
             if self._thread.tape is not None:
