@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -81,10 +81,17 @@ def constant_operand(node: Any) -> float | None:
     """Return the operand of a scalar product or quotient that needs no gradient, if there is one."""
     inputs = [child for child, _ in node.next_functions]
     if inputs[0] is None:
-        return float(node._saved_self)
+        return _as_float(node._saved_self)
     if len(inputs) == 1 or inputs[1] is None:
-        return float(node._saved_other)
+        return _as_float(node._saved_other)
     return None
+
+
+def _as_float(saved: Tensor | float) -> float:
+    """A Python number is saved as a tensor whose `item` fails under a dispatch mode. `tolist` calls no operator."""
+    if type(saved) is Tensor and saved.is_cpu and saved.dim() == 0:
+        return float(cast(float, saved.tolist()))
+    return float(saved)
 
 
 def output_shape(node: Any, index: int = 0) -> tuple[int, ...]:
