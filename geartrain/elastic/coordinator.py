@@ -401,7 +401,7 @@ class Coordinator(RoundProtocol):
             wait.late_seconds = 0.0
         deadline = rules.round_deadline(self.latest, self.step, self._computing_seconds)
         if wait.late_seconds > deadline:
-            self._leave_out(self._slowest(awaited), f"the job has waited {deadline:.0f} s for it, and goes on")
+            self._leave_out(self._slowest(awaited), f"the job has waited {deadline:.0f} s for it, and continues")
             self._wait = _Wait()  # also if they were only joining
 
     def _leave_out(self, nodes: Sequence[Member], reason: str) -> None:

@@ -220,7 +220,7 @@ class ElasticDriver(ElasticLoop):
         self.node.leave(describe_error(error))
 
     def finish(self, finish_strategy: Callable[[], None]) -> bool:
-        """End the job, or leave it if the main node goes on. Return whether this node has the final model."""
+        """End the job, or leave it if the main node continues. Return whether this node has the final model."""
         self.node.finish(finish_strategy)
         return self.node.final_step is not None
 
