@@ -301,8 +301,7 @@ class Coordinator(RoundProtocol):
             if is_accepted:
                 self._commit(reviewed, reports, step, ends_job)
                 return "apply"
-            has_evicted = len(reviewed.members) < len(self.latest.members)
-            self._cancel_round(rules.after_removal(reviewed) if has_evicted else reviewed)
+            self._cancel_round(rules.after_removal(reviewed))
             return "discard"
 
     def _commit(self, record: JobRecord, reports: dict[str, Report], step: int, ends_job: bool) -> None:
@@ -310,6 +309,7 @@ class Coordinator(RoundProtocol):
         if norms := [report.update_norm for report in reports.values() if report.update_norm]:
             self._recent_norms.append(max(norms))
         has_new_members = any(member.id not in record.reports and not member.share for member in record.members)
+        has_new_members |= any(member.is_muted and not member.share for member in self.latest.members)
         record = rules.account_round(record, reports, step, self._clock())
         record = record.replace(state_id=record.round_id, num_commits=record.num_commits + 1, reports=reports)
         if ends_job:

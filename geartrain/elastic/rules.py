@@ -175,7 +175,7 @@ def assign_shares(record: JobRecord) -> JobRecord:
 
 
 def after_removal(record: JobRecord) -> JobRecord:
-    """Divide the batch again, unless the remaining members may already have computed their shares for good."""
+    """Divide the batch again without a lost or muted member, unless the others cannot repeat their step."""
     is_anyone_training = any(member.share for member in record.members)
     if record.spec.repeats_steps or not is_anyone_training:
         return assign_shares(record)
@@ -215,10 +215,15 @@ def _capacities(record: JobRecord) -> list[Capacity]:
         minimum = member.min_share
         if record.spec.microbatch is not None:  # a micro-batch for each worker, of which the last may be smaller
             minimum = max(minimum, record.spec.microbatch * (len(member.shards) - 1) + 1)
+        maximum = member.max_share
+        if member.id in record.standby:
+            maximum = 0
+        if member.is_muted and record.spec.repeats_steps and member.local_samples is None:
+            maximum = 0  # the others compute its samples again, so that the step stays exact
         capacity = Capacity(
             speed=member.speed,
             minimum=minimum,
-            maximum=0 if member.id in record.standby else member.max_share,
+            maximum=maximum,
             local_samples=member.local_samples,
             needs_share=member.needs_share,
         )

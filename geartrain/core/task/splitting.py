@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 
 import torch
 from torch import nn
@@ -17,6 +18,8 @@ from geartrain.core.task.dry_run import has_batch_norm
 from geartrain.core.task.evaluation import isolated_evaluation
 from geartrain.core.task.loss_check import LossCheck
 from geartrain.core.task.loss_group import loss_group
+
+logger = logging.getLogger(__name__)
 
 _NUM_PROBE_SAMPLES = 2
 _CHECKED_BATCH_SIZES = (4, 6)  # even, for a loss that takes its samples in pairs
@@ -55,7 +58,7 @@ def has_coupled_loss(task: Task, model: nn.Module) -> bool:
     """Return whether a sample's loss depends on the others in its batch, as with in-batch negatives.
 
     Unless the task declares it, `LossCheck` examines the losses of two small batches. A summed loss counts too, because
-    it changes with the size of the batch. A loss that fails in eval mode cannot be tested, and gives False.
+    it changes with the size of the batch. If the loss cannot be computed, this warns and returns False.
     """
     if task.coupled_loss is not None:
         return task.coupled_loss
@@ -73,6 +76,7 @@ def has_coupled_loss(task: Task, model: nn.Module) -> bool:
     try:
         # A compiled loss would hide its graph.
         with isolated_evaluation(model), torch.enable_grad(), without_compilation():
+            model.train()  # many models return a loss only in training; the modes and buffers are restored
             for size in _CHECKED_BATCH_SIZES:
                 samples = read_samples(size)
                 batch = Batch(source.collate(samples), len(samples))
@@ -80,6 +84,10 @@ def has_coupled_loss(task: Task, model: nn.Module) -> bool:
                 if check.is_sum(loss, len(samples)) or check.couples_samples(loss, len(samples)):
                     return True
                 del loss  # frees the activations before the next batch
-    except Exception:  # the loss may need training mode, and training reports any other error
-        return False
+    except Exception as error:  # it may need larger batches, and training reports any other error
+        logger.warning(
+            "Could not test whether the loss couples its samples, so batches may be divided anywhere (%r); "
+            "declare it with Task(coupled_loss=True) or Task(coupled_loss=False)",
+            error,
+        )
     return False

@@ -31,7 +31,7 @@ from geartrain.runtime.launch.signals import (
     pending_signals,
     preemption_signals,
     save_on_signals,
-    saving_message,
+    stopping_message,
 )
 
 logger = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ class PreemptionMonitor:
             signum = self._received_signal()
             if signum is None:
                 return False
-            logger.warning(saving_message(signum == signal.SIGINT))
+            logger.warning(stopping_message(signum == signal.SIGINT))
             append_coordination_message(self._log, StepRequest("preemption"))
             self._request_time = time.monotonic()
         entries = read_messages(self._log, self._num_read)

@@ -35,11 +35,11 @@ def save_signals() -> tuple[signal.Signals, ...]:
     return (*preemption_signals(), signal.SIGINT)
 
 
-def saving_message(is_ctrl_c: bool) -> str:
-    """Return what to tell the user while the workers finish their step."""
+def stopping_message(is_ctrl_c: bool) -> str:
+    """Return what to tell the user while the workers finish their step. Not every node of a job then saves."""
     if is_ctrl_c:
-        return "Saving a checkpoint after this step. Press Ctrl-C again to stop without one."
-    return "the job is pre-empted; saving a checkpoint"
+        return "Stopping after this step. Press Ctrl-C again to stop at once, without saving."
+    return "Pre-empted; stopping after this step"
 
 
 def raise_on_signals() -> AbstractContextManager[None]:

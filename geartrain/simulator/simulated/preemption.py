@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import signal
 
-from geartrain.runtime.launch.signals import saving_message
+from geartrain.runtime.launch.signals import stopping_message
 
 logger = logging.getLogger(__name__)
 
@@ -21,5 +21,5 @@ class SimulatedPreemption:
         """Ask the workers to save and exit; see `save_on_signals`."""
         self.is_ctrl_c = signum == signal.SIGINT
         self.is_requested = True
-        logger.warning(saving_message(self.is_ctrl_c))
+        logger.warning(stopping_message(self.is_ctrl_c))
         return True

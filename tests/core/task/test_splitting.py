@@ -35,6 +35,17 @@ def test_losses_are_classified(loss):
     assert may_communicate(task, model) == (loss is logging_loss)
 
 
+def test_a_loss_that_exists_only_in_training_mode_is_tested():
+    task = make_task(lambda model, indices: contrastive_loss(model, indices) if model.training else None)
+    assert has_coupled_loss(task, task.build_model(0))
+
+
+def test_a_loss_that_cannot_be_tested_is_reported(caplog):
+    task = make_task(lambda model, indices: mean_loss(model, indices.view(8, -1).flatten()))
+    assert not has_coupled_loss(task, task.build_model(0))
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
 def test_a_summed_loss_needs_whole_batches():
     task = make_task(lambda model, indices: model(indices).square().sum() / 64)
     assert has_coupled_loss(task, task.build_model(0))

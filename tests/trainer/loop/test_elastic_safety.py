@@ -139,6 +139,14 @@ def test_the_job_goes_on_without_a_node_whose_loss_is_nan(strategy, start_node, 
     assert all(tensor.isfinite().all() for tensor in weights.values())
 
 
+def test_the_others_repeat_the_share_of_a_node_whose_loss_was_nan(start_node, job_server, tmp_path):
+    main = start_node("main", job_server, Script(waits_for=tmp_path / "joined"), strategy="ddp")
+    start_node("other", job_server, Script(started=tmp_path / "joined", bad_steps=[18, 20]))()
+    weights, events = main()
+    assert events.count("rejected") == 2
+    assert_same_parameters(weights, plain_loop(global_batches(STEPS), mean_loss)[0])
+
+
 def test_a_diverged_job_resumes_with_another_learning_rate(start_node, tmp_path):
     with start_server(tmp_path / "server", 2) as server:
         for wait in [start_node(name, server, Script(bad_steps=range(1, STEPS))) for name in ("main", "other")]:
