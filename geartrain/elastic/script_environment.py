@@ -1,0 +1,34 @@
+"""The environment with which `geartrain run` and `geartrain join` start a script. It does not import PyTorch."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+STRATEGY_VARIABLE = "GEARTRAIN_STRATEGY"
+"""The environment variable with the strategy that replaces `auto` in a user's script."""
+
+END_FILE_VARIABLE = "GEARTRAIN_END_FILE"
+"""The environment variable with the `end_file` of `script_environment`."""
+
+_STARTUP_FOLDER = Path(__file__).parents[1] / "integrations" / "startup"
+
+
+def script_environment(environment: Mapping[str, str], *, end_file: Path, strategy: str | None) -> dict[str, str]:
+    """Return the variables that make an unchanged script, and every interpreter that it starts, train as a node.
+
+    Args:
+        environment: The variables that the script gets otherwise.
+        end_file: A new path in an existing folder, which the script creates when the job's training has ended. On the
+            main node, later trainings run alone. On another node, the script then waits a few seconds for the caller
+            to stop all its processes, so that a parent process does not go on to save or upload.
+        strategy: The strategy that replaces `auto`, or None.
+    """
+    folders = [str(_STARTUP_FOLDER)]
+    if environment.get("PYTHONPATH"):
+        folders.append(environment["PYTHONPATH"])
+    variables = {"PYTHONPATH": os.pathsep.join(folders), END_FILE_VARIABLE: str(end_file.absolute())}
+    if strategy is not None:
+        variables[STRATEGY_VARIABLE] = strategy
+    return variables
