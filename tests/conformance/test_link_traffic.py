@@ -4,6 +4,7 @@ Our own logs cannot show this: they count what a collective should send, and not
 """
 
 import re
+import time
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -101,6 +102,9 @@ def training(text, steps):
 def bytes_so_far(ctx):
     """Return the bytes that this rank has sent and received, once all ranks have got here."""
     dist.barrier(group=ctx.everyone)
+    # Sent bytes count once they are acknowledged, which the kernel delays on a connection that has fallen silent.
+    while any(connection.awaits_acknowledgment for connection in list_connections()):
+        time.sleep(0.01)
     total = sum(connection.num_bytes for connection in list_connections())
     dist.barrier(group=ctx.everyone)
     return total
