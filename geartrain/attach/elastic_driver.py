@@ -345,7 +345,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def _measure_step(self) -> None:
         if self.dispatcher.has_stepped:
-            self._driver.add_time(self._num_samples * self.ctx.num_workers, self.dispatcher.compute_seconds)
+            self._driver.add_time(self._num_samples * self.ctx.num_workers, self.dispatcher.stopwatch)
 
     def _end_step(self) -> None:
         super()._end_step()

@@ -13,8 +13,8 @@ import inspect
 import math
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Literal
@@ -77,7 +77,7 @@ class HookDispatcher:
         needs_batch: Whether the loop may train only on the batches of a sharded loader.
         has_batch: Whether that loader has yielded a batch for the open step.
         num_uncounted_steps: The strategy's steps since the job last reset this number.
-        compute_seconds: The time of a timed iteration so far, without that in the strategy.
+        stopwatch: Has the time of a timed iteration, without that in the strategy.
         is_syncing: Whether the strategy is synchronizing gradients right now.
         is_updating: Whether an optimizer or the strategy is changing the weights right now.
         has_overflow: In an elastic job, whether a scaled gradient has overflowed in this step on any node.
@@ -120,7 +120,7 @@ class HookDispatcher:
         self.has_batch = False
         self._has_backward_without_batch = False  # since the last batch
         self.num_uncounted_steps = 0
-        self.compute_seconds = 0.0
+        self.stopwatch = ctx.stopwatch()
         self.is_syncing = False
         self.is_updating = False
         self.has_overflow = False
@@ -133,7 +133,6 @@ class HookDispatcher:
         self.look_ahead: LookAheadLoop | None = None
         self._is_elastic = ctx.node_role.is_elastic
         self._in_iteration = False
-        self._compute_start: float | None = None
         self._stepped_optimizers: set[Optimizer] = set()  # in the strategy's current step
         self._num_optimizer_steps = 0
         self._step_override: StepOverride | None = None
@@ -238,21 +237,21 @@ class HookDispatcher:
     # --- iterations of a loop that gets its steps from the job --------------------------------------------------------
 
     def begin_iteration(self, *, is_timed: bool) -> None:
-        """Call before the loop loads the data of a step. Timing it waits for the device."""
+        """Call before the loop loads the data of a step."""
         self._in_iteration = True
         self.has_stepped = False
-        self.compute_seconds = 0.0
+        self.stopwatch = self._ctx.stopwatch(self._parameters[0].device)
         if is_timed:
-            self._compute_start = self._ctx.clock.now()
+            self.stopwatch.start()
 
     def restart_timer(self) -> None:
         """Do not count this iteration's time so far, which says nothing about the worker's speed."""
-        if self._compute_start is not None:
-            self._compute_start = self._ctx.clock.now()
+        if self.stopwatch.is_running:
+            self.stopwatch.start()
 
     def end_iteration(self) -> None:
         """Complete what the loop has left open in this step."""
-        self._compute_start = None
+        self.stopwatch.cancel()
         if self._backward_count > 0:  # the loop carries gradients into a step whose weights may differ
             self._sync_gradients()
         if self._stepped_optimizers:
@@ -286,13 +285,6 @@ class HookDispatcher:
         if self.assigned_weight is None:
             return self._loop.batch_weight()
         return self.assigned_weight
-
-    @contextmanager
-    def _not_computing(self) -> Iterator[None]:
-        if self._compute_start is not None:
-            self.compute_seconds += self._ctx.clock.now() - self._compute_start
-        yield
-        self.restart_timer()
 
     @property
     def has_synced(self) -> bool:
@@ -431,7 +423,7 @@ class HookDispatcher:
         if self.look_ahead is not None:
             self.look_ahead.before_sync()
         self.is_syncing = True
-        with self._not_computing():
+        with self.stopwatch.paused():
             if self._unscales_gradients:
                 self._sync_unscaled_gradients()
             else:
@@ -576,7 +568,7 @@ class HookDispatcher:
         if self._has_run_backward:
             if self.look_ahead is not None:
                 self.look_ahead.end_step()
-            with self._not_computing():
+            with self.stopwatch.paused():
                 self.step_hooks.after_step()
             self.loaded_weights.after_step()
             self.num_uncounted_steps += 1

@@ -414,7 +414,7 @@ class StepDriver:
 
     def _measure_step(self) -> None:
         if self._follows_speed:
-            self._meter.add(self._num_samples, self.dispatcher.compute_seconds)
+            self._meter.add(self._num_samples, self.dispatcher.stopwatch)
 
     def _count_step(self) -> None:
         self._share = None

@@ -21,7 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.seeding import derive_seed
 from geartrain.core.adaptation import ExchangeAdapter
-from geartrain.core.clock import Clock
+from geartrain.core.clock import Clock, Stopwatch
 from geartrain.core.control_plane import ControlPlane
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.elastic import ElasticNode
@@ -205,6 +205,10 @@ class Context(ABC):
         group = self.group(range(self.num_workers))
         assert group is not None, "this rank is a worker"
         return Members(group=group, nodes=self.nodes[: self.num_workers])
+
+    def stopwatch(self, device: torch.device | None = None) -> Stopwatch:
+        """Return a new stopwatch for the work on `device`, by default this rank's."""
+        return Stopwatch(self.clock.now)
 
     @abstractmethod
     def rng(self, purpose: str) -> torch.Generator:

@@ -12,10 +12,10 @@ within a period: for a fragment, a delayed result, an evaluation or a checkpoint
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
 
-from geartrain.core.clock import Clock
+from geartrain.core.clock import Stopwatch
 from geartrain.core.stateful import Stateful
 
 
@@ -35,13 +35,13 @@ class Pace(Stateful):
 
     def __init__(
         self,
-        clock: Clock,
+        new_stopwatch: Callable[[], Stopwatch],
         period: int,
         seconds: float,
         round_starts: Collection[int],
         completed_steps: Callable[[], int],
     ) -> None:
-        self._clock = clock
+        self._new_stopwatch = new_stopwatch
         self._period = period
         self._seconds = seconds
         self._required = {0, period - 1, *((start - 1) % period for start in round_starts)}
@@ -49,7 +49,7 @@ class Pace(Stateful):
         self._period_index = -1
         self._busy_seconds = 0.0  # in this period
         self._step_seconds = 0.0  # of the last step that was timed
-        self._step_start: float | None = None
+        self._stopwatch = new_stopwatch()
 
     @property
     def is_step_required(self) -> bool:
@@ -71,7 +71,8 @@ class Pace(Stateful):
             return True
         if not self.is_step_required and self._is_behind(position):
             return False
-        self._step_start = self._clock.now()
+        self._stopwatch = self._new_stopwatch()
+        self._stopwatch.start()
         return True
 
     def _is_behind(self, position: int) -> bool:
@@ -81,16 +82,12 @@ class Pace(Stateful):
         return is_late or not has_time_for_this_and_the_last
 
     def end_step(self) -> None:
-        """Count the time since `begin_step`."""
-        if self._step_start is not None:
-            self._step_seconds = self._clock.now() - self._step_start
+        """Count the time since `begin_step`. This waits for the GPU, because the next step depends on the result."""
+        if self._stopwatch.is_running:
+            self._stopwatch.stop()
+            self._step_seconds = float(self._stopwatch)
             self._busy_seconds += self._step_seconds
-        self._step_start = None
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
+    def paused(self) -> AbstractContextManager[None]:
         """Do not count the time of this block, in which the worker waits for others."""
-        begin = self._clock.now()
-        yield
-        if self._step_start is not None:
-            self._step_start += self._clock.now() - begin
+        return self._stopwatch.paused()

@@ -80,7 +80,7 @@ class TaskWorker(HookedWorker):
         self._nonfinite_flag_param = find_nonfinite_flag_param(model)
         self._optimizer = optimizer or OptimizerStep(task, model)
         self._backward = TaskBackward(task, model, scaler=self._optimizer.scaler, num_microbatches=num_microbatches)
-        self._backward.clock = self._time
+        self._backward.waiting = self._not_computing
         if ctx.node_role.rejects_nonfinite_updates:
             self._backward.min_loss_scale = MIN_LOSS_SCALE
         self._batch: Batch | None = None  # the current step's batch
@@ -178,13 +178,7 @@ class TaskWorker(HookedWorker):
         except _StepAbandoned:
             return None
         unused = [parameter for parameter in self._parameters if parameter.grad is None]
-        return BackwardResult(
-            replica_loss=loss.mean,
-            worker_loss=loss.mean,
-            items=loss.items,
-            unused_parameters=unused,
-            waiting_seconds=self._backward.waiting_seconds,
-        )
+        return BackwardResult(replica_loss=loss.mean, worker_loss=loss.mean, items=loss.items, unused_parameters=unused)
 
     def skip_step(self) -> bool:
         self._backward.count_no_items()

@@ -10,11 +10,13 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.clock import Stopwatch
 from geartrain.core.context import Context
 from geartrain.core.deferred_read import DeferredRead
 from geartrain.core.gradients.buckets import clear_unused_gradients
@@ -33,14 +35,12 @@ class BackwardResult:
         worker_loss: The loss to report for this worker. It differs if several workers make up one replica.
         items: Number of items, such as tokens, that `worker_loss` averages. None if the task does not count them.
         unused_parameters: Trainable parameters that received no gradient in this replica.
-        waiting_seconds: The part of a timed step in which the passes waited for other replicas.
     """
 
     replica_loss: Tensor
     worker_loss: Tensor | float
     items: float | Tensor | None
     unused_parameters: Sequence[nn.Parameter]
-    waiting_seconds: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +48,7 @@ class ComputedGradients:
     """A worker's own part of a step. `seconds` covers loading the `samples`, forward and backward."""
 
     samples: int
-    seconds: float
+    seconds: Stopwatch
     backward: BackwardResult
 
 
@@ -72,6 +72,7 @@ class HookedWorker(Worker):
     can_defer_reads = True
     _ctx: Context
     _optimizer: OptimizerStep
+    _stopwatch: Stopwatch | None = None
 
     @property
     def optimizer_step(self) -> OptimizerStep:
@@ -102,24 +103,25 @@ class HookedWorker(Worker):
         hooks = self.step_hooks
         optimizer = self._optimizer
 
-        load_begin = self._time()
+        if self.on_gradients is not None:
+            self._stopwatch = self._ctx.stopwatch()
+            self._stopwatch.start()
         batch = self._take_batch(batches).to(self._ctx.device)
-        load_seconds = self._time() - load_begin
         optimizer.zero_grad()
 
         # A gossip strategy starts sending its weights here, so that the transfer overlaps with the computation.
-        hooks.before_forward()
+        with self._not_computing():
+            hooks.before_forward()
 
         # Communication can begin inside backward: DDP's `hooks.on_grad_ready` starts an all-reduce whenever a bucket
         # of gradients is complete. Under FSDP and the other layouts, the gradients come back reduced and normalized,
         # and the hooks do nothing unless a `replicate` strategy is given.
-        compute_begin = self._time()
         backward = self._forward_backward(batch)
         if backward is None:
             return StepResult(None, batch.num_samples)
-        if self.on_gradients is not None:
-            seconds = load_seconds + self._time() - compute_begin - backward.waiting_seconds
-            self.on_gradients(ComputedGradients(samples=batch.num_samples, seconds=seconds, backward=backward))
+        if self.on_gradients is not None and self._stopwatch is not None:
+            self._stopwatch.stop()
+            self.on_gradients(ComputedGradients(samples=batch.num_samples, seconds=self._stopwatch, backward=backward))
         hooks.observe(backward.replica_loss)
 
         # DDP waits for its all-reduces here. From now on, `.grad` holds the gradient that this worker will apply.
@@ -211,9 +213,9 @@ class HookedWorker(Worker):
         self._optimizer.zero_grad()
         self.discard_step()
 
-    def _time(self) -> float:
-        """Return the time if the step is timed, and otherwise 0. Reading the clock waits for the GPU."""
-        return 0.0 if self.on_gradients is None else self._ctx.clock.now()
+    def _not_computing(self) -> AbstractContextManager[None]:
+        """Return the context for a part of the step that may wait for other workers."""
+        return nullcontext() if self._stopwatch is None else self._stopwatch.paused()
 
     def _take_batch(self, batches: Batches) -> Batch:
         return batches.take()

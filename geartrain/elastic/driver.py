@@ -18,7 +18,7 @@ import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, SupportsFloat
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -194,10 +194,10 @@ class ElasticDriver(ElasticLoop):
         for name, value in values.items():
             self._sums[name] = self._sums.get(name, 0.0) + value
 
-    def add_time(self, node_samples: int, seconds: float) -> None:
+    def add_time(self, node_samples: int, seconds: SupportsFloat) -> None:
         """Measure the node's speed, from the time in which it has computed its share, which may be 0."""
         self._meter.add(node_samples, seconds)
-        self._compute_seconds += seconds
+        self._compute_times.append(seconds)
 
     def end_step(self) -> None:
         """Count the step, after all its optimizers and schedulers have stepped."""
@@ -209,7 +209,7 @@ class ElasticDriver(ElasticLoop):
         """Forget what was counted since the last commit. Call instead of `end_step` after `RepeatStep`."""
         self._samples = 0
         self._job_samples = 0
-        self._compute_seconds = 0.0
+        self._compute_times: list[SupportsFloat] = []
         self._losses: list[_StepLoss] = []
         self._sums: dict[str, Tensor | float] = {}
         self.has_skipped = False
@@ -249,7 +249,7 @@ class ElasticDriver(ElasticLoop):
         report = Report(
             samples=self._samples,
             job_samples=self._job_samples,
-            compute_seconds=self._compute_seconds,
+            compute_seconds=sum(map(float, self._compute_times)),
             speed=self._meter.speed,
             max_share=self._capacity.max_share,
             loss_sum=loss_sum,

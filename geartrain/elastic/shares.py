@@ -11,7 +11,9 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from statistics import fmean
+from typing import SupportsFloat
 
 MIN_SPEEDUP = 1.1
 """Shares change only for this predicted gain, since a new batch size restarts prefetching and may recompile."""
@@ -195,7 +197,11 @@ def _step_seconds(shares: Sequence[int], speeds: Sequence[float]) -> float:
 @dataclass(frozen=True)
 class _TimedStep:
     samples: int
-    seconds: float
+    stopwatch: SupportsFloat
+
+    @cached_property
+    def seconds(self) -> float:
+        return float(self.stopwatch)
 
 
 class SpeedMeter:
@@ -213,15 +219,16 @@ class SpeedMeter:
         self._is_warm = False
         self._standby_steps = 0
 
-    def add(self, samples: int, seconds: float) -> None:
-        """Record a step, with 0 `samples` on standby. `seconds` must not include waiting for other members."""
+    def add(self, samples: int, seconds: SupportsFloat) -> None:
+        """Record a step, with 0 `samples` on standby. `seconds` must not include waiting for other members.
+
+        It may be a `Stopwatch` of work that a GPU is still doing, since only `speed` reads it.
+        """
         if samples == 0:
             self._standby_steps += 1
             return
         if not self._is_warm:
             self._is_warm = True
-            return
-        if seconds <= 0:
             return
         if self._standby_steps:
             self._steps.clear()
@@ -240,8 +247,9 @@ class SpeedMeter:
         for step in reversed(self._steps):
             if len(recent) >= _MIN_MEASURED_STEPS and seconds >= _MIN_MEASURED_SECONDS:
                 break
-            recent.append(step)
-            seconds += step.seconds
+            if step.seconds > 0:
+                recent.append(step)
+                seconds += step.seconds
         if not recent:
             return None
         if len(recent) > 1:

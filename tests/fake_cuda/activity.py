@@ -25,11 +25,13 @@ class Activity:
     Attributes:
         host_copies: Bytes of each copy from the GPU to the host.
         synchronizations: Where the main thread waited for all the work that it had launched.
+        threads: The names of the threads that have launched kernels or waited for a stream.
         nccl_messages: Each thread's sends and receives, in batches.
     """
 
     host_copies: list[int] = field(default_factory=list)
     synchronizations: list[str] = field(default_factory=list)
+    threads: set[str] = field(default_factory=set)
     nccl_messages: dict[str, list[list[Message]]] = field(default_factory=dict)
 
 
@@ -52,7 +54,13 @@ def record_host_copy(nbytes):
         activity.host_copies.append(nbytes)
 
 
+def record_thread():
+    for activity in list(_recordings.values()):
+        activity.threads.add(threading.current_thread().name)
+
+
 def record_synchronization():
+    record_thread()
     if threading.current_thread() is threading.main_thread():
         for activity in list(_recordings.values()):
             activity.synchronizations.append(caller())

@@ -51,6 +51,7 @@ def _bindings(num_gpus):
         "_cuda_setStream": _set_stream,
         "_cuda_isCurrentStreamCapturing": lambda: False,
         "_cuda_synchronize": streams.synchronize_device,
+        "_cuda_sleep": kernels.sleep,
         "_cuda_emptyCache": lambda: None,
         "_cuda_memoryStats": lambda index: {"allocated_bytes": {"all": asdict(memory.gpu)}},
         "_cuda_resetPeakMemoryStats": memory.gpu.reset_peak,

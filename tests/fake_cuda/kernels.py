@@ -4,6 +4,7 @@ They are registered below autograd, so PyTorch itself handles derivatives, views
 """
 
 import functools
+import math
 import re
 import warnings
 from contextlib import contextmanager
@@ -18,12 +19,17 @@ _RESIZING_OPS = ("set_", "resize_", "resize_as_")
 _COPY_OPS = ("copy_", "_to_copy", "_foreach_copy_")
 _CROSS_DEVICE_OPS = (*_COPY_OPS, "is_same_size", "is_set_to", "bernoulli_")
 _INDEXING_OPS = re.compile(r"(_unsafe_|_)?index(_put(_impl)?_?)?")
+_MATRIX_PRODUCTS = ("mm", "addmm", "bmm", "baddbmm")
+_CYCLES_PER_SECOND = 1e9
 _SYNCHRONIZING_TAGS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 
 _forward_streams = {}  # by the sequence number of the autograd node
 
 unsupported_dtypes = set()
 """Add `torch.float64` to imitate an Apple GPU."""
+
+flop_per_second = math.inf
+"""The speed of matrix products. They take no time by default, and no other kernel does except `torch.cuda._sleep`."""
 
 
 def install():
@@ -41,6 +47,12 @@ def install():
             kernel = sanitizer.record_stream if name == "record_stream" else functools.partial(_run_operator, name)
             library.m.impl(name, "PrivateUse1", kernel, False)
             library.m.impl(name, "CUDA", kernel, False)  # for factories, which get device="cuda"
+
+
+def sleep(cycles):
+    """Implement `torch.cuda._sleep`, which keeps the current stream busy. A cycle is a nanosecond."""
+    streams.launch("sleep", streams.current.stream)
+    streams.occupy(streams.current.stream, cycles / _CYCLES_PER_SECOND)
 
 
 def tensors_in(value):
@@ -154,6 +166,9 @@ class _Operator:
             stream = _forward_streams.get(node._sequence_nr(), current)
         streams.wait_stream(stream, current)
         sanitizer.launch(self.name, stream, read, written)
+        if self.name in _MATRIX_PRODUCTS:
+            inner_size = read[-1].shape[-2]
+            streams.occupy(stream, 2 * written[0].numel() * inner_size / flop_per_second)
         streams.wait_stream(current, stream)
 
         for tensor in written:

@@ -1,7 +1,8 @@
 """Runs a function in processes that have fake GPUs. This is the entry point of the fixture.
 
 The fake GPU computes on the CPU, and checks what the CPU cannot: device placement (`kernels`, `nccl`), the order of
-streams (`streams`, `sanitizer`) and device memory (`memory`). It has no timing, sparse tensors or compiler.
+streams (`streams`, `sanitizer`) and device memory (`memory`). Its queue takes time if a test sets
+`kernels.flop_per_second` or calls `torch.cuda._sleep`. It has no sparse tensors or compiler.
 """
 
 import gc

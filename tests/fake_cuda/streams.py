@@ -2,6 +2,9 @@
 
 Kernels run at once, but count as unfinished until something waits for them. So a missing wait is found on every run,
 whatever the timing.
+
+A kernel may also take time. Each stream is then a queue: launching returns at once, events get the time at which the
+queue reaches them, and a host that waits sleeps until then.
 """
 
 import itertools
@@ -23,6 +26,7 @@ _EVENT_POLLS_UNTIL_COMPLETE = 20  # more than the engine's timestamps make betwe
 lock = threading.RLock()
 _stream_ids = itertools.count(1)
 _clocks = defaultdict(dict)  # _clocks[a][b] is the number of the last kernel of stream b that stream a has waited for
+_finish_times = defaultdict(float)  # on the monotonic clock, of the work that each stream has or waits for
 _num_kernels = 0
 
 
@@ -58,11 +62,21 @@ def launch(name, stream):
     with lock:
         _num_kernels += 1
         _clocks[stream][stream] = _num_kernels
+        activity.record_thread()
         return Kernel(name, stream, _num_kernels, activity.caller())
 
 
-def _advance(stream, clock):
+def occupy(stream, seconds):
+    """Let the kernel that was just launched on `stream` take `seconds`."""
     with lock:
+        _finish_times[stream] = max(_finish_times[stream], time.monotonic()) + seconds
+
+
+def _advance(stream, clock, finish_time):
+    if stream == HOST and (seconds := finish_time - time.monotonic()) > 0:
+        time.sleep(seconds)
+    with lock:
+        _finish_times[stream] = max(_finish_times[stream], finish_time)
         own = _clocks[stream]
         for other, number in clock.items():
             own[other] = max(own.get(other, 0), number)
@@ -71,7 +85,7 @@ def _advance(stream, clock):
 def wait_stream(stream, other):
     """Order all later work of `stream` after the work that `other` has so far."""
     if stream != other:
-        _advance(stream, _clocks[other])
+        _advance(stream, dict(_clocks[other]), _finish_times[other])
 
 
 def synchronize_stream(stream):
@@ -112,7 +126,7 @@ class Stream(torch.Stream):
     def query(self):
         """Return whether the host has waited for this stream. Every few polls, the stream catches up."""
         self._num_polls += 1
-        if self._num_polls % _STREAM_POLLS_UNTIL_COMPLETE == 0:
+        if self._num_polls % _STREAM_POLLS_UNTIL_COMPLETE == 0 and _finish_times[self.stream_id] <= time.monotonic():
             wait_stream(HOST, self.stream_id)
         return self.record_event().query()
 
@@ -134,17 +148,19 @@ class Event:
     def __init__(self, enable_timing=False, **options):
         self.clock = {}
         self._has_timing = enable_timing
+        self._seconds = 0.0
         self._recorded_after = 0
         self._polled_after = 0
         self._num_polls = 0
 
     def record(self, stream=None):
-        self.clock = dict(_clocks[current.stream if stream is None else stream.stream_id])
+        stream_id = current.stream if stream is None else stream.stream_id
+        self.clock = dict(_clocks[stream_id])
         self._recorded_after = _num_kernels
-        self._seconds = time.monotonic()
+        self._seconds = max(time.monotonic(), _finish_times[stream_id])
 
     def wait(self, stream=None):
-        _advance(current.stream if stream is None else stream.stream_id, self.clock)
+        _advance(current.stream if stream is None else stream.stream_id, self.clock, self._seconds)
 
     def _is_complete(self):
         return all(_clocks[HOST].get(stream, 0) >= number for stream, number in self.clock.items())
@@ -155,14 +171,14 @@ class Event:
             self._polled_after = _num_kernels
             self._num_polls = 0
         self._num_polls += 1
-        if self._num_polls >= _EVENT_POLLS_UNTIL_COMPLETE:
-            _advance(HOST, self.clock)
+        if self._num_polls >= _EVENT_POLLS_UNTIL_COMPLETE and self._seconds <= time.monotonic():
+            _advance(HOST, self.clock, self._seconds)
         return self._is_complete()
 
     def synchronize(self):
         if self._recorded_after == _num_kernels and not self._is_complete():  # no later kernel keeps the GPU busy
             activity.record_synchronization()
-        _advance(HOST, self.clock)
+        _advance(HOST, self.clock, self._seconds)
 
     def elapsed_time(self, end):
         if not all(event._has_timing and event._is_complete() for event in (self, end)):

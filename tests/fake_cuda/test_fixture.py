@@ -2,6 +2,8 @@
 
 import copy
 import io
+import threading
+import time
 from contextlib import nullcontext
 from datetime import timedelta
 
@@ -10,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from tests.fake_cuda import activity, nccl, sanitizer
+from tests.fake_cuda import activity, kernels, nccl, sanitizer
 from tests.fake_cuda.processes import (
     ProcessError,
     StreamRaceError,
@@ -20,6 +22,38 @@ from tests.fake_cuda.processes import (
 )
 
 pytestmark = pytest.mark.multi
+
+
+def test_kernels_take_time_in_a_queue():
+    def run():
+        left = torch.ones(10, 20, device="cuda")
+        right = torch.ones(20, 30, device="cuda")
+        start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
+        kernels.flop_per_second = 2 * 10 * 20 * 30 / 0.2
+        begin = time.monotonic()
+        start.record()
+        product = left @ right
+        end.record()
+        with torch.cuda.stream(torch.cuda.Stream()):
+            torch.cuda._sleep(3600 * 10**9)  # nobody waits for this stream
+            assert not any(torch.cuda.current_stream().query() for _ in range(100))
+        product.sum().item()
+        assert time.monotonic() - begin >= start.elapsed_time(end) / 1e3 >= 0.2
+
+    with_fake_gpu(run)
+
+
+def test_threads_that_use_the_device_are_recorded():
+    def run():
+        values = torch.ones(2, device="cuda")
+        with activity.recording() as recorded:
+            for name, work in {"copies": values.cpu, "uses the host": torch.ones(2).sum}.items():
+                thread = threading.Thread(target=work, name=name)
+                thread.start()
+                thread.join()
+        return recorded.threads
+
+    assert with_fake_gpu(run) == {"copies"}
 
 
 def test_operators_reject_mixed_devices():

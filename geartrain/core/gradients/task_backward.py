@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -46,7 +47,7 @@ class TaskBackward(Stateful):
         in_last_microbatch: False while gradients only accumulate, and so must not be sent.
         microbatch_sizes: If set, they replace `num_microbatches`.
         allows_fewer_microbatches: Whether a batch may have fewer samples than `num_microbatches`.
-        clock, waiting_seconds: If a clock is set, the time that the last step waited for the group's item count.
+        waiting: Returns the context in which a step waits for the group's item count.
     """
 
     saved = ("scaler",)
@@ -71,8 +72,7 @@ class TaskBackward(Stateful):
         self.in_last_microbatch = True
         self.microbatch_sizes: Sequence[int] | None = None
         self.allows_fewer_microbatches = False
-        self.clock: Callable[[], float] = lambda: 0.0
-        self.waiting_seconds = 0.0
+        self.waiting: Callable[[], AbstractContextManager[None]] = nullcontext
         self._num_microbatches = num_microbatches
         self._items: float | Tensor = 0.0
         self._samples = 0
@@ -110,9 +110,8 @@ class TaskBackward(Stateful):
             self._items_per_sample = one_if_zero(self._items / self._samples)
         if not last:
             return
-        begin = self.clock()
-        self._items_per_sample = one_if_zero(self._items_per_sample_of_group())
-        self.waiting_seconds = self.clock() - begin
+        with self.waiting():
+            self._items_per_sample = one_if_zero(self._items_per_sample_of_group())
         self._own_items = (self._items, self._samples)
         self._items = 0.0
         self._samples = 0

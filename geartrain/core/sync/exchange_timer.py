@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from torch import nn
 
 from geartrain.common.terminal_text import wrap_text
+from geartrain.core.clock import Stopwatch
 from geartrain.core.context import Context
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ class GivesHint(Protocol):
 
 
 class ExchangeTimer:
-    """Logs a hint once. It reads the clock, which waits for the GPU, only in the first few steps, and sends nothing.
+    """Logs a hint once. It times only the first few steps, and sends nothing.
 
     Args:
         get_hint: Returns the text. That may take seconds.
@@ -56,9 +57,9 @@ class ExchangeTimer:
         self._ctx = ctx
         self._get_hint = get_hint
         self._patience = patience
-        self._last_end: float | None = None
-        self._compute_times: list[float] = []
-        self._waits: list[float] = []
+        self._compute = ctx.stopwatch()
+        self._compute_times: list[Stopwatch] = []
+        self._waits: list[Stopwatch] = []
         self._num_steps = 0
         self._is_done = False
 
@@ -69,20 +70,23 @@ class ExchangeTimer:
             wait()
             self._hint_if_due()
             return
-        begin = self._ctx.clock.now()
+        waiting = self._ctx.stopwatch()
+        if self._compute.is_running:  # the first step has no beginning
+            self._compute.stop()
+            self._compute_times.append(self._compute)
+            self._waits.append(waiting)
+        waiting.start()
         wait()
-        end = self._ctx.clock.now()
-        if self._last_end is not None:
-            self._compute_times.append(begin - self._last_end)
-            self._waits.append(end - begin)
-        self._last_end = end
+        waiting.stop()
+        self._compute = self._ctx.stopwatch()
+        self._compute.start()
 
     def _hint_if_due(self) -> None:
         if self._is_done:
             return
         split = StepSplit(
-            compute=statistics.median(self._compute_times),
-            communication=statistics.median(self._waits),
+            compute=statistics.median(map(float, self._compute_times)),
+            communication=statistics.median(map(float, self._waits)),
             on_gpu=self._ctx.has_own_gpu,
         )
         if not split.is_mostly_communication:

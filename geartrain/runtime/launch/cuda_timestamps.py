@@ -19,6 +19,20 @@ _ANCHOR_SECONDS = 10.0
 """CUDA gives the time between events in float32. Counting from one that is this recent keeps microseconds."""
 
 
+class StreamMark:
+    """The current point in the current stream of `device`. Subtracting an earlier mark gives seconds."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._event: Any = torch.cuda.Event(enable_timing=True)
+        self._event.record(torch.cuda.current_stream(device))
+
+    def __sub__(self, earlier: StreamMark) -> float:
+        earlier._event.synchronize()  # it may be in another stream
+        self._event.synchronize()
+        milliseconds: float = earlier._event.elapsed_time(self._event)
+        return max(0.0, milliseconds / 1e3)
+
+
 class DeviceTimestamps:
     """Uses CUDA events to record when the GPU reaches points in a stream, without blocking the host.
 

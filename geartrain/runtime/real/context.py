@@ -17,10 +17,12 @@ from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.seeding import derive_seed
+from geartrain.core.clock import Stopwatch
 from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.trace.rank_log import Span
 from geartrain.runtime.launch.control_plane import RealControlPlane
+from geartrain.runtime.launch.cuda_timestamps import StreamMark
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 
@@ -36,10 +38,13 @@ class RealClock:
 
     def now(self) -> float:
         self._recorder.wait_for_device()
-        if self._device.type == "mps":  # it has no `device_times`, and its queued work would seem to be free
+        if self._recorder.device_times is not None:
+            return self._recorder.device_times.now()
+        if self._device.type == "mps":
             torch.accelerator.synchronize()
-        times = self._recorder.device_times
-        return self._recorder.now() if times is None else times.now()
+        elif self._device.type == "cuda" and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.current_stream(self._device).synchronize()
+        return self._recorder.now()
 
     def sleep(self, seconds: float) -> None:
         with self._recorder.record_blocked_time("sleep"):
@@ -206,6 +211,14 @@ class RealContext(Context):
         self._num_datagrams = 0
         self._num_memories = 0
         self._lock = threading.Lock()
+
+    def stopwatch(self, device: torch.device | None = None) -> Stopwatch:
+        device = device or self.device
+        if device.type == "cuda":
+            return Stopwatch(lambda: StreamMark(device))
+        if device.type != self.device.type:  # a script may keep its model elsewhere than its collectives
+            return Stopwatch(RealClock(self.recorder, device).now)
+        return super().stopwatch()
 
     def rng(self, purpose: str) -> torch.Generator:
         with self._lock:

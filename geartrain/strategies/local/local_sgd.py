@@ -491,7 +491,8 @@ class LocalSGDHooks(StepHooks):
             self._open_gradient_channel()
         if strategy.period_seconds is not None:
             seconds = strategy.period_seconds
-            self.pace = Pace(ctx.clock, strategy.period, seconds, self._fragments, lambda: self._step - strategy.warmup)
+            stopwatch = partial(ctx.stopwatch, self._parameters[0].device)
+            self.pace = Pace(stopwatch, strategy.period, seconds, self._fragments, lambda: self._step - strategy.warmup)
         # Otherwise the data belongs to nobody, and in the plain mean of the changes each sample counts once.
         self._normalizes_steps = self.pace is not None and (ctx.has_clients or strategy.weights == "equal")
 

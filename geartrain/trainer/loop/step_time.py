@@ -105,6 +105,8 @@ def time_repeatedly(ctx: Context, function: Callable[[], None]) -> float:
 
 
 def _time_once(ctx: Context, function: Callable[[], None]) -> float:
-    begin = ctx.clock.now()  # reading the clock waits for the GPU
+    stopwatch = ctx.stopwatch()
+    stopwatch.start()
     function()
-    return ctx.clock.now() - begin
+    stopwatch.stop()
+    return float(stopwatch)
