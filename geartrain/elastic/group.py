@@ -30,12 +30,12 @@ from geartrain.common.torch_compat.process_groups import (
 )
 from geartrain.core.trace.rank_log import CommOp
 from geartrain.elastic.channel import Channel
+from geartrain.elastic.round_cost import MAX_REDUNDANT_BYTES
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 _COLLECTIVES = ("all_reduce", "all_gather", "all_to_all", "broadcast", "barrier")
 _REDUCTIONS: Mapping[str, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np.minimum}
 
-_MAX_REDUNDANT_BYTES = 2**15  # that an all-reduce may send in addition, to save its second phase
 _MAX_UNACKNOWLEDGED_BYTES = 2**20  # the root of a larger broadcast waits for its receivers
 
 _Phases = Generator[Sequence[Future[Any]], None, None]
@@ -164,7 +164,7 @@ class ElasticGroup(PythonProcessGroup):
         if self._siblings:
             parts = yield from self._gather(tag, data, dict.fromkeys(self._siblings, size))
             data = _reduce(parts, dtype, reduction)
-        if size * (len(self._leaders) - 2) <= _MAX_REDUNDANT_BYTES:
+        if size * (len(self._leaders) - 2) <= MAX_REDUNDANT_BYTES:
             # Each leader reduces the whole tensor. Between two nodes, that costs no additional bytes.
             for peer in self._other_leaders:
                 work.send(peer, tag, data)
