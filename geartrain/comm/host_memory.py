@@ -19,6 +19,20 @@ from geartrain.common.op_cost import host_device_copy_cost
 
 _is_working_on_host = ContextVar("is_working_on_host", default=False)
 
+_MAX_FRACTION_OF_FREE_MEMORY = 1 / 8
+"""The rest is for other state, for an optimizer that has yet to create its own, and for longer batches."""
+
+
+def has_room(device: torch.device, nbytes: int) -> bool:
+    """Return whether state of this size may stay on a CUDA device, where the functions below then use it in place.
+
+    Ask after a forward pass. Only then has the allocator reserved the memory of the activations.
+    """
+    if device.type != "cuda":
+        return False
+    free_bytes, _ = torch.cuda.mem_get_info(device)
+    return bool(nbytes <= free_bytes * _MAX_FRACTION_OF_FREE_MEMORY)
+
 
 @contextmanager
 def working_on_host() -> Iterator[None]:

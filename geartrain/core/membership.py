@@ -28,6 +28,8 @@ class Members:
     Attributes:
         group: Their process group. If the members can change, nothing else uses it, its collectives raise
             `RuntimeError` when a member is lost, and it needs no common launch order with other groups.
+        second_group: In an elastic job, another group of the same workers. It lets several buckets be in flight. An
+            operation of either group writes its outputs only in `wait`, so it can be abandoned after a failure.
         nodes: Node index of each group rank.
         rejoined: Whether this worker was away, and has just received the shared state. What it has computed belongs
             to older weights, so its weight in this round must be zero.
@@ -40,6 +42,7 @@ class Members:
     """
 
     group: dist.ProcessGroup
+    second_group: dist.ProcessGroup | None = None
     nodes: tuple[int, ...]
     rejoined: bool = False
     node_share: float = 1.0

@@ -37,6 +37,7 @@ _COLLECTIVES = ("all_reduce", "all_gather", "all_to_all", "broadcast", "barrier"
 _REDUCTIONS: Mapping[str, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np.minimum}
 
 _MAX_UNACKNOWLEDGED_BYTES = 2**20  # the root of a larger broadcast waits for its receivers
+_FIRST_TAG_OF_SECOND_GROUP = -(2**62)
 
 _Phases = Generator[Sequence[Future[Any]], None, None]
 """An operation, which yields the transfers that it has to wait for."""
@@ -49,14 +50,18 @@ class ElasticGroup(PythonProcessGroup):
 
     An operation copies its inputs to CPU memory when it is called, and writes its outputs when the caller waits for it.
     Both happen on the caller's thread and current stream. An operation that fails leaves its outputs unchanged.
+
+    Args:
+        first_tag: Each collective takes the next lower tag. The tags from 0 up are for `send` and `recv`.
     """
 
-    def __init__(self, channel: Channel, recorder: RankLogRecorder) -> None:
+    def __init__(self, channel: Channel, recorder: RankLogRecorder, first_tag: int = -1) -> None:
         super().__init__(channel.rank, channel.size)
         self.channel = channel
         self._recorder = recorder
         self._executor = ThreadPoolExecutor(1, "elastic collectives")
-        self._tags = itertools.count(-1, -1)  # the tags from 0 up are for `send` and `recv`
+        self._tags = itertools.count(first_tag, -1)
+        self._second: ElasticGroup | None = None
         self._is_closed = False
 
         self._leader_of = [channel.nodes.index(node) for node in channel.nodes]
@@ -71,6 +76,13 @@ class ElasticGroup(PythonProcessGroup):
         ranks[channel.rank] = dist.get_rank()
         # PyTorch keeps an entry for every name that it has seen, so a counter would leak memory in each round.
         add_group_to_world(self, f"elastic-{id(self)}", "gloo", ranks)
+
+    @property
+    def second(self) -> ElasticGroup:
+        """A group on the same channel whose collectives need no common order with this one's. It closes with it."""
+        if self._second is None:
+            self._second = ElasticGroup(self.channel, self._recorder, _FIRST_TAG_OF_SECOND_GROUP)
+        return self._second
 
     @property
     def error(self) -> str | None:
@@ -93,6 +105,8 @@ class ElasticGroup(PythonProcessGroup):
         self._is_closed = True
         self.channel.close()
         self._executor.shutdown()
+        if self._second is not None:
+            self._second.close()
         with suppress(ValueError):  # the script may have destroyed all groups
             dist.destroy_process_group(self)
 

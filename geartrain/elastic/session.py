@@ -206,7 +206,7 @@ class NodeSession(ElasticNode):
         group = ElasticGroup(self._transport.channel(name, addresses, positions), self._recorder)
         exchange = WatchedExchange(name=name, group=group, num_nodes=num_nodes, reason_to_abort=reason_to_abort)
         self._monitor.exchange = exchange
-        return exchange, Members(group=group, nodes=tuple(positions), mixes_devices=True)
+        return exchange, Members(group=group, second_group=group.second, nodes=tuple(positions), mixes_devices=True)
 
     def _close_exchange(self, exchange: WatchedExchange) -> None:
         if self._monitor.exchange is exchange:

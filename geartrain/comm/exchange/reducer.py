@@ -5,6 +5,7 @@ Codec time is traced in the "compress" and "decompress" spans.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -23,6 +24,7 @@ from geartrain.comm.collectives.p2p import wait_all
 from geartrain.comm.exchange.base import Phases, Reduction
 from geartrain.comm.exchange.model_update import ModelClient
 from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
+from geartrain.comm.exchange.pipeline import BucketPipeline, BucketSteps, PhaseInFlight
 from geartrain.comm.exchange.server import SERVER_LOG_NAME
 from geartrain.comm.exchange.transfers import Sum, Transfer
 from geartrain.common.compute_accounting import cache_op_costs, untimed
@@ -81,7 +83,8 @@ class _StartedSum:
 class Reducer:
     """Combines buckets across the members of a round, in place.
 
-    A round is any number of calls of `start`, in the same order on all members, and then `wait`.
+    A round is any number of calls of `start`, in the same order on all members, and then `wait`. A worker's weight is
+    the same for all of a round. If the members have a `second_group`, the buckets pass through a `BucketPipeline`.
 
     Args:
         specs: The layout of each bucket.
@@ -120,17 +123,23 @@ class Reducer:
         self._undo: list[Callable[[], None]] = []
         self._is_round_open = False
         self._failure: str | None = None
+        self._member_weights: Tensor | None = None  # of the open round, once a bucket has gathered them
+        self._pipeline: BucketPipeline | None = None  # of the open round
+        self._queued = deque[BucketSteps]()  # the buckets that the task has yet to add to it
+        self._is_background = background
         self._model_client: ModelClient | None = None
         self._server_log = None
         if parts.exchange.uses_server and ctx.world_size > ctx.num_workers:
             self._server_log = ctx.control_plane.open_coordination_log(SERVER_LOG_NAME)
 
         # The backend runs a launched collective by itself. Anything else needs a thread: a task's, or that of `wait`.
-        # If a member can be lost, transfers run one at a time, so that none is in flight when the round is undone.
+        # If a member can be lost, a backend's transfers run one at a time, so that none is in flight after a failure.
         self._launches_in_start = not (parts.exchange.blocks or self._members_can_change or self._is_sequential)
         needs_task = background and parts.has_two_phases
         if not self._launches_in_start:
             needs_task = background or overlap
+        if ctx.elastic is not None and ctx.device.type == "mps":  # only one thread may launch kernels there
+            needs_task = False
         self._task: BackgroundCollectives | None = None
         if needs_task and (self._members_can_change or self._server_log is not None):  # both go through the host
             self._task = BackgroundCollectives(ctx, ctx.workers, _unused, "exchange", blocks_host=True)
@@ -171,7 +180,8 @@ class Reducer:
     def start(self, index: int, flat: Tensor, weight: float, members: Members, *, applied_weight: float = 1.0) -> None:
         """Start to replace `flat`, the values of bucket `index`, with the members' weighted mean or aggregate.
 
-        It neither blocks nor reports a lost member. A member that is alone encodes and sends nothing.
+        It does not report a lost member. Only a pipeline without a task blocks here. A member that is alone encodes and
+        sends nothing.
 
         Args:
             weight: This worker's weight. The members' weights must sum to 1, unless `ctx.members_can_change`. A
@@ -203,6 +213,9 @@ class Reducer:
 
         reduction = self.create_reduction(index, flat, weight, members, applied_weight)
         bucket = StartedBucket(index, reduction, members, reduction.run(self._parts.exchange))
+        if members.second_group is not None:
+            self._start_in_pipeline(self._pipelined_steps(bucket))
+            return
         self._started.append(bucket)
         self._advance(bucket)
         if self._task is not None:
@@ -218,6 +231,7 @@ class Reducer:
     def _open_round(self) -> None:
         if not self._is_round_open:
             self._undo.clear()
+            self._member_weights = None
             self._is_round_open = True
 
     def _count_round(self, index: int) -> None:
@@ -244,6 +258,70 @@ class Reducer:
             if started.works is None:
                 started.works = started.transfer.launch(self._ctx, started.members)
             wait_all(started.works)
+
+    def _start_in_pipeline(self, steps: BucketSteps) -> None:
+        if self._pipeline is None:
+            self._pipeline = BucketPipeline()
+        if self._task is None:
+            self._pipeline.add(steps)
+        else:
+            self._queued.append(steps)
+            self._task.start(function=partial(self._add_in_task, self._pipeline))
+
+    @torch.no_grad()
+    def _add_in_task(self, pipeline: BucketPipeline, group: dist.ProcessGroup) -> None:
+        pipeline.add(self._queued.popleft())
+        while self._is_background and not self._queued and not pipeline.is_empty:
+            pipeline.resume_oldest()
+
+    @torch.no_grad()
+    def _drain_in_task(self, pipeline: BucketPipeline, group: dist.ProcessGroup) -> None:
+        pipeline.drain()
+
+    @torch.no_grad()
+    def poll(self) -> None:
+        """Let the started buckets progress, without blocking. Only a pipeline without a task needs that."""
+        if self._pipeline is not None and self._task is None:
+            self._pipeline.poll()
+
+    def _drain_pipeline(self) -> None:
+        """Complete the buckets in the pipeline, or tell the task to do so."""
+        pipeline = self._pipeline
+        self._pipeline = None
+        if pipeline is None:
+            return
+        if self._task is None:
+            pipeline.drain()
+        else:
+            self._task.start(function=partial(self._drain_in_task, pipeline))
+
+    def _pipelined_steps(self, bucket: StartedBucket, loaded_bytes: int = 0) -> BucketSteps:
+        """Reduce `bucket`, unless the round fails. `loaded_bytes` of its state are on the device only meanwhile."""
+        if self._failure is not None:
+            return
+        # The first phase gathers the weights, which only the round's first bucket has to do.
+        bucket.reduction.member_weights = self._member_weights
+        self._advance(bucket)
+        with self._catch_lost_member():
+            self._launch(bucket)
+            wait_all(bucket.works)
+        self._member_weights = bucket.reduction.member_weights
+
+        second_group = bucket.members.second_group
+        assert second_group is not None, "a pipeline needs it"
+        while self._failure is None:
+            self._advance(bucket)
+            if bucket.finish is not None:
+                self._finish(bucket)
+                return
+            with self._catch_lost_member():
+                self._launch(bucket)
+            if not self._parts.exchange.blocks:  # Sends and receives must have the same order on all members.
+                yield PhaseInFlight(bucket.works, loaded_bytes + sum(item.nbytes for item in bucket.history[-1]))
+            if self._failure is None:
+                with self._catch_lost_member():
+                    wait_all(bucket.works)
+            bucket.members = replace(bucket.members, group=second_group)
 
     def create_reduction(
         self, index: int, flat: Tensor, weight: float, members: Members, applied_weight: float
@@ -278,6 +356,7 @@ class Reducer:
         started = self._started
         self._started = []
         self._is_round_open = False
+        self._drain_pipeline()
         if self._task is not None:
             self._task.wait()
         elif self._launches_in_start:
@@ -347,15 +426,20 @@ class Reducer:
     def _complete(self, bucket: StartedBucket) -> None:
         """Run the remaining phases of `bucket` one after the other, unless the round has failed."""
         while bucket.finish is None and self._failure is None:
-            try:
+            with self._catch_lost_member():
                 for transfer in bucket.history[-1]:
                     wait_all(transfer.launch(self._ctx, bucket.members))
-            except RuntimeError as error:
-                if not self._members_can_change:
-                    raise
-                self._failure = str(error)  # The error itself would keep the failed connections open.
-                return
-            self._advance(bucket)
+            if self._failure is None:
+                self._advance(bucket)
+
+    @contextmanager
+    def _catch_lost_member(self) -> Iterator[None]:
+        try:
+            yield
+        except RuntimeError as error:
+            if not self._members_can_change:
+                raise
+            self._failure = str(error)  # The error itself would keep the failed connections open.
 
     @contextmanager
     def _computing(self, bucket: StartedBucket, span: str) -> Iterator[None]:

@@ -17,6 +17,11 @@ from geartrain.core.membership import Members
 class Transfer(ABC):
     """One collective, with its tensors."""
 
+    @property
+    def nbytes(self) -> int:
+        """The size of its tensors."""
+        return sum(value.nbytes for value in vars(self).values() if isinstance(value, Tensor))
+
     @abstractmethod
     def launch(self, ctx: Context, members: Members) -> list[dist.Work]:
         """Start the collective and return what to wait for. One built from sends and receives blocks instead."""

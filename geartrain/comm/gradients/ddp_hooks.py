@@ -149,7 +149,8 @@ class DDPHooks(GradientSyncHooks):
                 specs,
                 bucket_numel=self._bucket_numel,
                 values_on_host=has_delay,
-                background=has_delay or self._overlap,
+                background=has_delay,
+                overlap=self._overlap,
                 momentum=momentum,
             )
         self._momentum = None
