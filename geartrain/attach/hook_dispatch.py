@@ -47,7 +47,7 @@ from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides, optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.gradients.finite import MIN_LOSS_SCALE
-from geartrain.core.hooks import LooksAhead, StepHooks, TrainingLoop
+from geartrain.core.hooks import StepHooks, TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper, StepOverride
 from geartrain.core.strategy_metrics import checked_metrics
 from geartrain.core.sync.batch_weights import ValidatedBatchWeight
@@ -77,6 +77,7 @@ class HookDispatcher:
         needs_batch: Whether the loop may train only on the batches of a sharded loader.
         has_batch: Whether that loader has yielded a batch for the open step.
         num_uncounted_steps: The strategy's steps since the job last reset this number.
+        remaining_steps: The steps that the loop has yet to take, if the job knows that.
         stopwatch: Has the time of a timed iteration, without that in the strategy.
         is_syncing: Whether the strategy is synchronizing gradients right now.
         is_updating: Whether an optimizer or the strategy is changing the weights right now.
@@ -120,6 +121,7 @@ class HookDispatcher:
         self.has_batch = False
         self._has_backward_without_batch = False  # since the last batch
         self.num_uncounted_steps = 0
+        self.remaining_steps: int | None = None
         self.stopwatch = ctx.stopwatch()
         self.is_syncing = False
         self.is_updating = False
@@ -188,13 +190,21 @@ class HookDispatcher:
                 self._handles.append(optimizer.register_step_pre_hook(self._before_step))
                 self._handles.append(optimizer.register_step_post_hook(self._after_step))
         ATTACHED_LOOPS.register(self, owned_objects)
-        if isinstance(step_hooks, LooksAhead):
+        self._follow_look_ahead()
+        self._mark_step("begin")
+
+    def _follow_look_ahead(self) -> None:
+        self._remove_look_ahead()
+        if self.step_hooks.look_ahead is not None:
             from geartrain.attach.look_ahead import LookAheadLoop
 
-            self.look_ahead = LookAheadLoop(step_hooks, self._loop.model, self.optimizers)
-            self._handles.append(self.look_ahead)
+            self.look_ahead = LookAheadLoop(self.step_hooks.look_ahead, self._loop.model, self.optimizers)
             ATTACHED_LOOPS.observe_calls()
-        self._mark_step("begin")
+
+    def _remove_look_ahead(self) -> None:
+        if self.look_ahead is not None:
+            self.look_ahead.remove()
+        self.look_ahead = None
 
     def _mark_step(self, phase: Literal["begin", "end"], **values: float) -> None:
         if self._marks_steps:
@@ -205,6 +215,7 @@ class HookDispatcher:
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
+        self._remove_look_ahead()
         self.scale_gradients(1.0)
         ATTACHED_LOOPS.unregister(self)
 
@@ -421,7 +432,7 @@ class HookDispatcher:
         self._grads_synced = True
         self._follow_loss_scale()  # backward may have reached no parameter
         if self.look_ahead is not None:
-            self.look_ahead.before_sync()
+            self.look_ahead.before_sync(is_last=self.remaining_steps == 1)
         self.is_syncing = True
         with self.stopwatch.paused():
             if self._unscales_gradients:
@@ -430,8 +441,7 @@ class HookDispatcher:
                 self.step_hooks.after_backward()
         self.is_syncing = False
         self._num_syncs += 1
-        has_one_model = self.step_hooks.sums_gradients or self.look_ahead is not None
-        if has_one_model and self._num_syncs % DRIFT_CHECK_INTERVAL == 0:
+        if self.step_hooks.has_one_model and self._num_syncs % DRIFT_CHECK_INTERVAL == 0:
             warn_if_replicas_differ(self._loop.optimizer, self._ctx)
         if not self.step_hooks.owns_step:  # a step hook would be too early for the gradients of a closure
             for optimizer in self.optimizers:
@@ -568,6 +578,8 @@ class HookDispatcher:
         if self._has_run_backward:
             if self.look_ahead is not None:
                 self.look_ahead.end_step()
+            if self.remaining_steps is not None:
+                self.remaining_steps -= 1
             with self.stopwatch.paused():
                 self.step_hooks.after_step()
             self.loaded_weights.after_step()
@@ -601,8 +613,9 @@ class HookDispatcher:
 
     def _on_hooks_changed(self) -> None:
         self.has_changed_exchange = True
+        self._follow_look_ahead()
         # With local steps, each worker had its own loss scale. Scaled gradients can be summed only if those are equal.
-        self._needs_common_scale = self.step_hooks.sums_gradients and not self._is_elastic
+        self._needs_common_scale = self.step_hooks.has_one_model and not self._is_elastic
 
     @property
     def _unscales_gradients(self) -> bool:

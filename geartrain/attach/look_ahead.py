@@ -28,7 +28,7 @@ from geartrain.common.errors import RunError
 from geartrain.common.torch_compat.loop_calls import ClipCall
 from geartrain.common.torch_compat.optimizer_steps import tensor_norms
 from geartrain.core.gradients.backward import optimizer_parameters
-from geartrain.core.hooks import StepHooks
+from geartrain.core.hooks import LooksAhead
 from geartrain.core.optim.provisional_step import earlier_options, group_options
 
 # The modules' hooks are plain functions that look their loop up here, so a copy of the model takes none of it along.
@@ -42,7 +42,7 @@ class LookAheadLoop:
         hooks: The strategy's hooks.
     """
 
-    def __init__(self, hooks: StepHooks, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(self, hooks: LooksAhead, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         assert isinstance(hooks, LookAheadHooks), "no other hooks look ahead"
         self.hooks = hooks
         hooks.optimizers = optimizers
@@ -51,7 +51,6 @@ class LookAheadLoop:
         self._training_modes = self._modes()  # during the last backward pass
         self._has_seen_step_begin = False
         self._awaits_backward = False
-        self._remaining_steps: int | None = None
         self._gradient_norms: dict[Optimizer, Tensor] = {}  # for those that have yet to step
         self._gradient_scale = 1.0
         self._options = ExitStack()
@@ -79,10 +78,6 @@ class LookAheadLoop:
         return [model.training for model in self._models]
 
     # --- between steps ---
-
-    def set_remaining_steps(self, count: int) -> None:
-        """Let the last of `count` more steps wait for its own mean."""
-        self._remaining_steps = count
 
     def on_batch(self, *, is_last: bool) -> None:
         """Call when the loop gets a batch, with whether an evaluation or the end of an epoch follows its step."""
@@ -133,10 +128,10 @@ class LookAheadLoop:
         self._awaits_backward = False
         self._training_modes = self._modes()
 
-    def before_sync(self) -> None:
-        """Call before `StepHooks.after_backward`."""
+    def before_sync(self, *, is_last: bool) -> None:
+        """Call before `StepHooks.after_backward`, with whether this is the last step of the training."""
         self._discard_mean_after_load()
-        if self._remaining_steps == 1:
+        if is_last:
             self.hooks.expect_pause()
         if not self._has_seen_step_begin:
             self._stop_looking_ahead(
@@ -257,8 +252,6 @@ class LookAheadLoop:
                 "an optimizer has not stepped, but with delay=1 its gradients would reach it only in the next step.\n"
                 "  step all optimizers after each backward pass, or use delay=0"
             )
-        if self._remaining_steps is not None:
-            self._remaining_steps -= 1
 
 
 def _differ(first: Tensor, second: Tensor) -> bool:

@@ -221,8 +221,7 @@ class StepDriver:
         step_hooks = self.dispatcher.step_hooks
         if isinstance(step_hooks, ChoosesStrategy):
             step_hooks.set_remaining_steps(num_steps - self.step)
-        if self.dispatcher.look_ahead is not None:
-            self.dispatcher.look_ahead.set_remaining_steps(num_steps - self.step)
+        self.dispatcher.remaining_steps = num_steps - self.step
 
     def _start(self) -> None:
         """Prepare the first step. The loop may have loaded a checkpoint since `attach`."""

@@ -261,6 +261,7 @@ class JobRecord(Message):
         state_id: Names the last committed state, by the round that produced it. `num_commits` counts those rounds.
         step: The steps that are complete once that commit is applied, and so the position in the data. The members'
             shares apply from this step on.
+        is_delayed: Whether members may have begun that step before they learn of the commit, as with look-ahead.
         next_shares_step: The step from which their next shares apply, if a change is planned.
         imbalanced_since: The step since which other shares would have been clearly faster, if they would.
         pause_step: The step before which the members wait, such as for joining nodes, if they must.
@@ -291,6 +292,7 @@ class JobRecord(Message):
     state_id: Identifier
     num_commits: NonNegativeInt = 0
     step: NonNegativeInt = 0
+    is_delayed: bool = False
     next_shares_step: NonNegativeInt | None = None
     imbalanced_since: NonNegativeInt | None = None
     pause_step: NonNegativeInt | None = None
@@ -326,6 +328,11 @@ class JobRecord(Message):
     def has_ended(self) -> bool:
         """Whether the main node has finished the job, or has left it."""
         return self.phase in (JobPhase.FINISHED, JobPhase.STOPPED)
+
+    @property
+    def open_step(self) -> int:
+        """The first step that no member can have begun before the last commit. Decisions apply from there on."""
+        return self.step + self.is_delayed
 
     def at_step(self, step: int) -> JobRecord:
         """Return the record with the shares of `step`, which may be the planned ones."""

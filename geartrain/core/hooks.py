@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -91,6 +91,22 @@ class WorkerGroups(Protocol):
     def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None: ...
 
 
+class LooksAhead(Protocol):
+    """Step hooks that apply each mean gradient a step late, and compute the next gradients at provisional weights.
+
+    Between steps, all workers have the same weights.
+    """
+
+    def expect_pause(self) -> None:
+        """Let the next step to end its backward pass wait for its own mean, so that nothing is in flight after it.
+
+        Call it on all workers if an evaluation, a checkpoint or a change of the exchange follows that step.
+        """
+
+    def apply_last_mean(self) -> None:
+        """Wait for the mean in flight and apply it, unless the loop is between a backward pass and its update."""
+
+
 class StepHooks(Stateful):
     """Base class for a strategy's per-worker callbacks. The defaults leave training unchanged.
 
@@ -133,9 +149,19 @@ class StepHooks(Stateful):
         return 1.0
 
     @property
+    def look_ahead(self) -> LooksAhead | None:
+        """The hooks that look ahead, if these do or wrap such. It may differ after `TrainingLoop.on_hooks_changed`."""
+        return None
+
+    @property
+    def has_one_model(self) -> bool:
+        """Whether the workers exchange the gradients of every step, and so never have replicas of their own."""
+        return self.sums_gradients or self.look_ahead is not None
+
+    @property
     def has_equal_replicas(self) -> bool:
         """Whether all workers of an elastic job have the same parameters after the current step."""
-        return self.sums_gradients
+        return self.has_one_model
 
     def replica_tensors(self) -> list[Tensor]:
         """Return the weights that are equal on all members while a round is open. Elastic nodes compare them."""
@@ -260,20 +286,6 @@ class StepHooks(Stateful):
     def close(self) -> None:
         """Remove hooks and release resources. Called once, even after an error."""
         return
-
-
-@runtime_checkable
-class LooksAhead(Protocol):
-    """Step hooks that apply each mean gradient a step late, and compute the next gradients at provisional weights.
-
-    Between steps, all workers have the same weights.
-    """
-
-    def expect_pause(self) -> None:
-        """Let the next step to end its backward pass wait for its own mean, so that nothing is in flight after it.
-
-        Call it on all workers if an evaluation, a checkpoint or a change of the exchange follows that step.
-        """
 
 
 class NoOpHooks(StepHooks):

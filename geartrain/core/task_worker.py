@@ -24,7 +24,7 @@ from geartrain.core.gradients.backward import is_nonfinite
 from geartrain.core.gradients.buckets import bucket_layouts, find_nonfinite_flag_param, trainable, trainable_parameters
 from geartrain.core.gradients.finite import MIN_LOSS_SCALE
 from geartrain.core.gradients.task_backward import TaskBackward
-from geartrain.core.hooks import LooksAhead, StepHooks, TaskLoop, TrainingLoop
+from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.core.optim.optimizer_step import OptimizerStep, reason_update_needs_all_gradients
 from geartrain.core.protocols import DefersUpdates
 from geartrain.core.sync.initial_sync import check_same_weights, start_from_first_worker
@@ -111,16 +111,7 @@ class TaskWorker(HookedWorker):
         hooks = attach(ctx, loop)
         self.step_hooks = hooks
         self._deferring_hooks = hooks if isinstance(hooks, DefersUpdates) else None
-        if self._deferring_hooks is not None:
-            # The forward pass may read parameters whose update is still pending.
-            self.parameter_access = ParameterAccess(after_step="all", freeze=True)
-        elif isinstance(hooks, LooksAhead):
-            # A write to the provisional weights would be undone.
-            self.parameter_access = ParameterAccess(forward="frozen", after_step="all", freeze=True)
-        elif hooks.owns_step:
-            self.parameter_access = FROZEN_ACCESS
-        else:
-            self.parameter_access = FULL_ACCESS
+        self.parameter_access = self._access_of_hooks()
         gradient_group = hooks.gradient_group(ctx)
         self._backward.group = gradient_group
         # Replicas that may diverge must start out equal. Under gossip, a sum covers only some of the workers.
@@ -132,8 +123,18 @@ class TaskWorker(HookedWorker):
         self._hook_handles: list[RemovableHandle] = []
         self._register_grad_hooks(self._parameters)
 
+    def _access_of_hooks(self) -> ParameterAccess:
+        if self._deferring_hooks is not None:
+            # The forward pass may read parameters whose update is still pending.
+            return ParameterAccess(after_step="all", freeze=True)
+        if self.step_hooks.look_ahead is not None:
+            # A write to the provisional weights would be undone.
+            return ParameterAccess(forward="frozen", after_step="all", freeze=True)
+        return FROZEN_ACCESS if self.step_hooks.owns_step else FULL_ACCESS
+
     def _follow_hooks(self) -> None:
         self._num_hook_changes += 1
+        self.parameter_access = replace(self.parameter_access, forward=self._access_of_hooks().forward)
         self._batch_weight = 1.0
         self._backward.group = self.step_hooks.gradient_group(self._ctx)
         if not self._hook_handles:

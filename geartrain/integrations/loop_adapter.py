@@ -23,7 +23,6 @@ from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import tree_leaves
 from geartrain.core.gradients.buckets import trainable_parameters
-from geartrain.core.hooks import LooksAhead
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.strategy_state import StrategyStateStore
 
@@ -101,9 +100,7 @@ class TrainingLoopAdapter:
 
     @property
     def _replicas_can_differ(self) -> bool:
-        if isinstance(self._step_hooks, LooksAhead):
-            return False
-        return self.strategy.effect in ("local", "gossip") or not self._step_hooks.sums_gradients
+        return self.strategy.effect in ("local", "gossip") or not self._step_hooks.has_one_model
 
     def on_batch(self, *, is_last: bool) -> None:
         """Call before each forward pass, with whether an evaluation or the end of an epoch follows its step."""

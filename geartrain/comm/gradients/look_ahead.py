@@ -161,8 +161,8 @@ class LookAheadHooks(StepHooks):
         self._expects_pause = False
 
     @property
-    def has_equal_replicas(self) -> bool:
-        return True
+    def look_ahead(self) -> LookAheadHooks:
+        return self
 
     @property
     def in_flight(self) -> StepSettings | None:

@@ -62,7 +62,7 @@ class JobEvaluator(Evaluator):
         assert isinstance(worker, HookedWorker), "only those can join"
         hooks = worker.step_hooks
         replicas_differ = not hooks.has_equal_replicas
-        if not hooks.sums_gradients and (worker.averaged_weights or worker.eval_mode_weights()):
+        if not hooks.has_one_model and (worker.averaged_weights or worker.eval_mode_weights()):
             replicas_differ = True  # each node's moving average follows its own local steps
         if not self._run_model.average_over_nodes(self._node, with_parameters=replicas_differ):
             return

@@ -217,7 +217,7 @@ class ParameterGuard:
                 self._reject_write("the forward pass", "a parameter of another pipeline stage", _USE_AFTER_STEP)
             raise
         finally:  # a pipeline stage leaves the forward pass with an exception
-            self._check(model, watch, "the forward pass", self._access.forward)
+            self._check(model, watch, "the forward pass", self._worker.parameter_access.forward)
 
     @contextmanager
     def recomputed_block(self, block: nn.Module) -> Iterator[None]:

@@ -22,7 +22,6 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.metric_names import summarize_metrics
 from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
-from geartrain.core.hooks import LooksAhead
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.local_shards import as_dtensor_like, is_dtensor, local_tensor
 from geartrain.core.optim.optimizer_step import OptimizerStep
@@ -97,9 +96,7 @@ class RunModel:
         self._names: set[str] = set()  # of the tensors that may differ between replicas
         has_replicas = strategy.data_shard(0, ctx.num_workers)[1] > 1 and not ctx.uses_meta_tensors
         if averages and can_replace_weights and has_replicas:
-            updates_alone = isinstance(worker, TaskWorker) and not worker.step_hooks.sums_gradients
-            if isinstance(worker, TaskWorker) and isinstance(worker.step_hooks, LooksAhead):
-                updates_alone = False
+            updates_alone = isinstance(worker, TaskWorker) and not worker.step_hooks.has_one_model
             may_change = ctx.roster is not None or ctx.adapter is not None
             if updates_alone or may_change or strategy.effect in ("local", "gossip"):
                 self._parameter_names = _trained_names(worker.model)

@@ -33,7 +33,6 @@ from geartrain.core.adaptation import StrategyChange
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.context import AdapterFactory, Context
 from geartrain.core.elastic import RepeatStep
-from geartrain.core.hooks import LooksAhead
 from geartrain.core.node_role import NodeRole
 from geartrain.core.optim.optimizer_step import OptimizerStep, collect_optimizers
 from geartrain.core.protocols import (
@@ -684,14 +683,14 @@ class _WorkerLoop:
     def _announce_pause(self, step: int) -> None:
         """Tell hooks that look ahead if the weights after `step` must contain its own update."""
         worker = self._worker
-        if not isinstance(worker, HookedWorker) or not isinstance(worker.step_hooks, LooksAhead):
+        if not isinstance(worker, HookedWorker) or worker.step_hooks.look_ahead is None:
             return
         # Otherwise `finish` applies the last mean, with the same result.
         task = self._trainer.task
         follows_weights = task.after_step is not None or task.ema_decay is not None
         ends_training = follows_weights and step + 1 == self._trainer.steps
         if ends_training or self._reporter.evaluates(step) or self._checkpointer.is_scheduled_after(step):
-            worker.step_hooks.expect_pause()
+            worker.step_hooks.look_ahead.expect_pause()
 
     def _complete_before_pause(self, step: int) -> None:
         """Finish within `step` the work that would otherwise end during a pause after it, and so take no time."""
