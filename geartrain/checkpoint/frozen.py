@@ -32,7 +32,8 @@ from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import is_builtin
-from geartrain.core.task.large_model import initial_state_dict
+from geartrain.core.task.initial_model import free_initial_model, initial_model, kept_seed
+from geartrain.core.task.large_model import has_room_for_models, initial_state_dict
 
 _OVERWRITING_OPS = {"copy_", "fill_", "zero_"}
 
@@ -117,7 +118,16 @@ def find_rebuilt_parameters(task: Task, seed: int, *, lazy: bool = False) -> dic
     Args:
         lazy: Keep only a few weights in memory at a time.
     """
-    traced = _build_and_trace(task, seed, lazy=lazy)
+    if is_builtin(task) and not lazy:
+        model = initial_model(task, seed)
+        if task.reads_frozen_weights_from_files(model):
+            parameters = model.named_parameters(remove_duplicate=False)
+            return {name: tensor_checksum(value) for name, value in parameters if not value.requires_grad}
+        del model
+    # The traced model must be freed, so the run's own model is the one to compare it with.
+    if kept_seed() is not None and not has_room_for_models(task, 2):
+        free_initial_model()
+    traced = _build_and_trace(task, (seed + 1) % MAX_SEED, lazy=lazy)
     gc.collect()  # what is left of the origins now does not belong to that model
     candidates = {}
     for name, (checksum, origins) in traced.items():
@@ -128,7 +138,7 @@ def find_rebuilt_parameters(task: Task, seed: int, *, lazy: bool = False) -> dic
     are_from_files = all(origins for _, origins in traced.values())
     if are_from_files and is_builtin(task):
         return candidates
-    other = initial_state_dict(task, (seed + 1) % MAX_SEED, lazy=lazy)
+    other = initial_state_dict(task, seed, lazy=lazy)
     return {name: checksum for name, checksum in candidates.items() if _has_checksum(other.get(name), checksum)}
 
 

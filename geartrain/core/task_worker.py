@@ -30,6 +30,7 @@ from geartrain.core.protocols import DefersUpdates
 from geartrain.core.sync.initial_sync import check_same_weights, start_from_first_worker
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.core.task.loss import BatchLoss
 from geartrain.core.training_step import BackwardResult, HookedWorker
 from geartrain.core.worker import FROZEN_ACCESS, FULL_ACCESS, ParameterAccess
@@ -71,7 +72,7 @@ class TaskWorker(HookedWorker):
         self.on_close: Callable[[], None] = lambda: None
         are_replicas_equal = False
         if model is None:
-            model = task.build_model(ctx.seed).to(ctx.device)
+            model = take_initial_model(task, ctx.seed).to(ctx.device)
             # Simulated workers share their files and processor, and a server builds its own weights.
             if not ctx.control_plane.has_virtual_clock and 1 < ctx.num_workers == ctx.world_size:
                 are_replicas_equal = start_from_first_worker(model, ctx)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,6 +23,8 @@ from geartrain.core.results.run_result import RunResult
 from geartrain.core.strategy import Strategy
 from geartrain.core.task.definition import Task, num_clients
 from geartrain.core.task.dry_run import check_has_metric, is_builtin, validate_task
+from geartrain.core.task.initial_model import keep_initial_model
+from geartrain.core.task.large_model import has_room_for_models
 from geartrain.core.task.model_cache import cache_models
 from geartrain.core.trace.run_files import RUN_FILE
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
@@ -97,11 +99,22 @@ def train(config: TrainConfig) -> RunResult:
 
 def _train(launch: LaunchedJob, config: TrainConfig, options: RunOptions) -> RunResult:
     run, backend_type = _create_run(config)
-    with open_training(run, options, config) as (run, options, startup):
+    keeping = keep_initial_model(options.seed) if _holds_whole_model(run, options) else nullcontext()
+    with keeping, open_training(run, options, config) as (run, options, startup):
         num_idle = launch.size - run.workers - len(run.strategy.roles(run.workers).services)
         if num_idle > 0:
             startup = startup.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")
         return execute(run, options, startup, backend_type)
+
+
+def _holds_whole_model(run: BaseRun, options: RunOptions) -> bool:
+    """Return whether each worker will load the whole model, so that this process has room for it too."""
+    if run.engine != "real" or run.strategy.splits_model:
+        return False
+    if run.strategy.name != "auto" or run.workers == 1 or options.node_role.is_elastic:
+        return True
+    task = run.training_task()  # `auto` may split its model, unless that is quantized
+    return task.quantized or (is_builtin(task) and has_room_for_models(task, 2 * run.workers))
 
 
 def _help_main_node(launch: LaunchedJob, config: TrainConfig, options: RunOptions) -> RunResult:

@@ -1,21 +1,25 @@
 """Frozen weights in 16 and 4 bits, and pipelines of models that are loaded one weight at a time."""
 
 import importlib
+import json
 import os
 import subprocess
 import sys
 import traceback
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 
 import geartrain as gt
 from geartrain.checkpoint.final_model import read_final_weights
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.core.recipe import description
 from geartrain.core.task import dry_run, large_model, lazy_storage
+from geartrain.core.task.initial_model import keep_initial_model
 from geartrain.simulator.models.workload_cache import cached_task_workload
 from geartrain.tasks.causal_lm.task import CausalLM
 from geartrain.tasks.registry import get_task
@@ -188,17 +192,66 @@ def test_invalid_frozen_dtypes_are_refused(options):
         CausalLM(model="model", data="data", **options)
 
 
+@pytest.fixture
+def loads(monkeypatch):
+    """Count the calls that read a model's weights."""
+    import transformers
+
+    load = mock.Mock(wraps=transformers.AutoModelForCausalLM.from_pretrained)
+    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", load)
+    return load
+
+
 @pytest.mark.extended
-def test_an_elastic_node_loads_only_a_large_base_lazily_and_gets_the_same_recipe(monkeypatch, tmp_path):
+@pytest.mark.multi
+@pytest.mark.parametrize("dtype", ["fp32", pytest.param("nf4", marks=pytest.mark.newest_torch)])
+@pytest.mark.filterwarnings("ignore")
+def test_a_large_base_is_loaded_once_and_gives_the_same_adapters(dtype, loads, monkeypatch, request, tmp_path):
+    if dtype == "nf4":
+        request.getfixturevalue("bitsandbytes")
+    task = make_task(tmp_path, lora_rank=2, frozen_dtype=dtype)
+    options = {"batch": BATCH, "resume": True, "evaluate": False}
+    gt.train(replace(task), steps=STEPS, out=tmp_path / "expected", engine="simulated", workers=1, **options)
+    expected = load_file(tmp_path / "expected/model/adapter_model.safetensors")
+
+    monkeypatch.setattr(dry_run, "_MAX_PARAMETERS_FOR_DRY_RUN", 0)
+    with start_server(tmp_path / "job") as server:
+        for name, node in {"alone": {}, "elastic": {"join": server.invite.encode(), "main": True}}.items():
+            for steps in (1, STEPS):
+                loads.reset_mock()
+                gt.train(replace(task), strategy="auto", steps=steps, out=tmp_path / name, **node, **options)
+                assert loads.call_count == 1
+            torch.testing.assert_close(load_file(tmp_path / name / "model/adapter_model.safetensors"), expected)
+            configs = [
+                json.loads((tmp_path / run / "model/adapter_config.json").read_text()) for run in (name, "expected")
+            ]
+            assert configs[0]["base_model_name_or_path"] == configs[1]["base_model_name_or_path"]
+            assert set(configs[0]["target_modules"]) == set(configs[1]["target_modules"])
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore")
+def test_frozen_weights_that_the_files_lack_are_saved(tmp_path):
+    task = make_task(tmp_path, "Mistral", lora_rank=2)
+    path = Path(task.model, "model.safetensors")
+    save_file({name: value.clone() for name, value in load_file(path).items() if name != "lm_head.weight"}, path)
+    gt.train(task, steps=1, batch=BATCH, out=tmp_path / "run", evaluate=False)
+    saved = read_final_weights(tmp_path / "run" / "final-weights")
+    frozen = [name for name, value in saved.items() if isinstance(value, torch.Tensor) and "lora_" not in name]
+    assert frozen == ["base_model.model.lm_head.weight"]
+
+
+@pytest.mark.extended
+def test_a_base_that_is_loaded_lazily_gives_the_same_recipe(monkeypatch, tmp_path):
     task = make_task(tmp_path, lora_rank=8)
     lazy_model = mock.Mock(wraps=description.lazy_model)
     monkeypatch.setattr(description, "lazy_model", lazy_model)
     monkeypatch.setattr(large_model, "MAX_EAGER_PARAMETERS", 0)
-    recipe = description.describe_task(task, seed=0, steps=STEPS)
+    with keep_initial_model(0):
+        recipe = description.describe_task(task, seed=0, steps=STEPS)
     assert any(name.startswith("checksum of the frozen") for name in recipe)
     assert lazy_model.call_count == 0
 
-    monkeypatch.setattr(dry_run, "_MAX_PARAMETERS_FOR_DRY_RUN", 0)
     assert description.describe_task(task, seed=0, steps=STEPS) == recipe
     assert lazy_model.call_count == 1
 

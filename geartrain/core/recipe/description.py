@@ -18,8 +18,9 @@ from geartrain.core.recipe.optimizer import describe_optimizer, describe_schedul
 from geartrain.core.recipe.probe import probing
 from geartrain.core.task.data_source import DataSource
 from geartrain.core.task.definition import Task, data_sources
-from geartrain.core.task.dry_run import is_too_large_for_dry_run
-from geartrain.core.task.large_model import is_large_builtin, lazy_model
+from geartrain.core.task.dry_run import is_builtin, is_too_large_for_dry_run
+from geartrain.core.task.initial_model import initial_model
+from geartrain.core.task.large_model import is_large_builtin, lazy_model, should_load_lazily
 from geartrain.core.task.meta_model import build_meta_model
 from geartrain.core.task.model_cache import cached_deferred_model, cached_meta_model
 from geartrain.core.task.rng import fork_rng
@@ -48,14 +49,13 @@ def describe_training(task: Task, *, seed: int, steps: int | None, builds_large_
     has_frozen = not all(parameter.requires_grad for parameter in model.parameters())
     is_meta = any(parameter.is_meta for parameter in model.parameters())
     if is_meta and (is_small or (has_frozen and builds_large_model)):
-        if is_large_builtin(task, model):
+        if not is_small or is_large_builtin(task, model):
             recipe = _describe_settings(task, model, steps)
-            if has_frozen and is_small and builds_large_model:
-                # Loading one weight at a time is several times slower, and this node will hold all of them anyway.
-                recipe |= describe_frozen_weights(task.build_model(seed))
-            elif has_frozen:
+            if has_frozen and is_builtin(task) and should_load_lazily(task, model):
                 with lazy_model(cached_deferred_model(task, seed)) as model:
                     recipe |= describe_frozen_weights(model)
+            elif has_frozen:
+                recipe |= describe_frozen_weights(initial_model(task, seed))
             return recipe
         model = task.build_model(seed)
     recipe = _describe_settings(task, model, steps) | describe_frozen_weights(model)

@@ -436,6 +436,13 @@ class Task(CloudpickleMixin):
     def check_model(self) -> None:
         """Raise `TaskError` if the model does not fit the data. Called before workers start; the default accepts it."""
 
+    def reads_frozen_weights_from_files(self, model: nn.Module) -> bool:
+        """Return whether all frozen parameters of a new `model` are known to be the same in every build.
+
+        Checkpoints then leave them out. The default is False, for which geartrain finds out by building it again.
+        """
+        return False
+
     def schedule_steps(self) -> int | None:
         """Return the number of steps after which the learning-rate schedule ends, or None if that is not known.
 
@@ -467,6 +474,14 @@ class Task(CloudpickleMixin):
 
 BatchMetrics = Mapping[str, Sequence[float]]
 """The result of `Task.evaluate_batch`: each metric's mean and the number of items that it averages."""
+
+
+def has_same_model(task: Task, other: Task) -> bool:
+    """Return whether one task is a copy of the other with the same model, such as that of `with_lr_scale`."""
+    if type(task) is not type(other) or task._parts.model is not other._parts.model:
+        return False
+    names = (vars(task).keys() & vars(other).keys()) - {"lr_scale", "_parts"} | {"build_model"}
+    return all(vars(task).get(name) is vars(other).get(name) for name in names)
 
 
 def evaluates_by_batches(task: Task) -> bool:

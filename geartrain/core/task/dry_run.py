@@ -15,6 +15,7 @@ from geartrain.common.usercode.stack_frames import as_user_error
 from geartrain.core.task.batch import Batch, check_can_slice, shared_list_lengths
 from geartrain.core.task.definition import Task
 from geartrain.core.task.fingerprint import fingerprint
+from geartrain.core.task.meta_model import build_meta_model
 from geartrain.core.task.optimizer_mode import has_eval_mode
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.sharded_batches import ShardedBatches
@@ -180,13 +181,10 @@ def is_too_large_for_dry_run(model: nn.Module) -> bool:
 
 def _build_dry_run_model(task: Task, seed: int) -> nn.Module | None:
     """Build the task's model for a dry run on the CPU, or return None if a meta build shows that it is too large."""
-    try:
-        with torch.device("meta"):
-            if is_too_large_for_dry_run(task.build_model(seed)):
-                return None
-    except Exception:  # an error unrelated to meta tensors is raised again below
-        pass
-    return task.build_model(seed)
+    model = build_meta_model(task, seed)
+    if not any(parameter.is_meta for parameter in model.parameters()):
+        return model
+    return None if is_too_large_for_dry_run(model) else task.build_model(seed)
 
 
 def _check_optimizer(task: Task, model: nn.Module) -> None:

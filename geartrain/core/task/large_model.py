@@ -9,9 +9,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import is_builtin, is_too_large_for_dry_run
+from geartrain.core.task.initial_model import initial_model, kept_seed
 from geartrain.core.task.lazy_storage import lazily_loaded_parameters
 from geartrain.core.task.model_cache import cached_meta_model
 
@@ -25,18 +27,28 @@ def should_load_lazily(task: Task, model: nn.Module | None = None) -> bool:
     Args:
         model: The task's model, usually on the meta device, if it has been built already.
     """
-    if task.quantized or task.is_timing_only or task.kind is not None:
+    if task.quantized or task.is_timing_only or task.kind is not None or kept_seed() is not None:
         return False
     if model is None:
         model = cached_meta_model(task)
     if is_builtin(task):
-        return sum(parameter.numel() for parameter in model.parameters()) > MAX_EAGER_PARAMETERS
+        return is_large_builtin(task, model)
     return is_too_large_for_dry_run(model)  # the dry run builds a smaller one whole anyway
 
 
 def is_large_builtin(task: Task, model: nn.Module | None = None) -> bool:
-    """Return whether `task` is built in and large enough to load lazily, which then works under any strategy."""
-    return is_builtin(task) and should_load_lazily(task, model)
+    """Return whether `task` is built in, and its model is too large to build only for a check."""
+    if not is_builtin(task) or task.is_timing_only or task.kind is not None:
+        return False
+    if model is None:
+        model = cached_meta_model(task)
+    return task.quantized or sum(parameter.numel() for parameter in model.parameters()) > MAX_EAGER_PARAMETERS
+
+
+def has_room_for_models(task: Task, count: int) -> bool:
+    """Return whether this machine has free memory for the weights of `count` more models."""
+    free = available_memory_bytes()
+    return free is not None and count * min_replica_bytes(task) <= free
 
 
 def min_replica_bytes(task: Task) -> int:
@@ -84,4 +96,4 @@ def initial_state_dict(task: Task, seed: int, *, lazy: bool) -> Mapping[str, Any
     """Return the `state_dict` of the untrained model. If `lazy`, it is a `LazyStateDict`."""
     if lazy:
         return LazyStateDict(DeferredInitModel(lambda: task.build_model(seed)))
-    return task.build_model(seed).state_dict()
+    return initial_model(task, seed).state_dict()

@@ -24,6 +24,7 @@ from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.options.fields import Count, Positive
 from geartrain.core.strategy import Paper, Requirements, Strategy
 from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.simulator.compute.models import step_times
 from geartrain.simulator.costs import terms as cost_terms
@@ -222,7 +223,7 @@ class ABSSGDWorker(Worker):
         self._strategy = strategy
         self._ctx = ctx
         self._task = task
-        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self.model = take_initial_model(task, ctx.seed).to(ctx.device)
         parameters = trainable_parameters(self.model)
         self._reject_half_precision_parameters(parameters)
         self._nonfinite_flag_param = find_nonfinite_flag_param(self.model)

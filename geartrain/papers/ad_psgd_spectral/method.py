@@ -52,6 +52,7 @@ from geartrain.core.options.fields import AccumulationOptions, Count
 from geartrain.core.strategy import Requirements, Strategy
 from geartrain.core.strategy_api import Batches, Context, StepResult, Task, Worker
 from geartrain.core.sync.initial_sync import check_same_weights
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.papers.ad_psgd_spectral.pairwise_averaging import (
     ActiveAverager,
@@ -216,7 +217,7 @@ class ADPSGDWorker(Worker):
         self._strategy = strategy
         self._ctx = ctx
         self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
-        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self.model = take_initial_model(task, ctx.seed).to(ctx.device)
         check_same_weights(self.model, ctx)
         self._backward = TaskBackward(
             task, self.model, self._replica_group.members, num_microbatches=strategy.num_microbatches

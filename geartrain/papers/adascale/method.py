@@ -34,6 +34,7 @@ from geartrain.core.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
@@ -430,7 +431,7 @@ class AdaScaleWorker(TaskWorker):
     _optimizer: _ManuallyScheduledStep
 
     def __init__(self, strategy: AdaScale, ctx: Context, task: Task) -> None:
-        model = task.build_model(ctx.seed).to(ctx.device)
+        model = take_initial_model(task, ctx.seed).to(ctx.device)
         optimizer = _ManuallyScheduledStep(task, model)
         super().__init__(
             ctx, task, strategy.attach, num_microbatches=strategy.num_microbatches, model=model, optimizer=optimizer

@@ -19,6 +19,7 @@ from geartrain.core.options.fields import Count
 from geartrain.core.splits import shard_range
 from geartrain.core.strategy import Paper, Requirements, Roles, Strategy, check_supports_meta
 from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.core.task.rng import seed_rng
 from geartrain.papers.ampnet.call_graph import SubmoduleCallGraph, trace_submodule_calls
 from geartrain.papers.ampnet.executor import DataflowExecutor, MicrobatchLoss
@@ -136,7 +137,7 @@ class AMPNetWorker(Worker):
         self._ctx = ctx
         self._task = task
         self._strategy = strategy
-        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self.model = take_initial_model(task, ctx.seed).to(ctx.device)
         submodules = choose_submodules(task, self.model, ctx.num_workers, strategy.replicas)
         self._placement = SubmodulePlacement(task, self.model, submodules.names)
         self._placement.assign_to_ranks(ctx.num_workers, strategy.replicas, ctx.device)

@@ -25,6 +25,7 @@ from geartrain.core.options.fields import Count, Range
 from geartrain.core.strategy import Paper, Requirements, Strategy
 from geartrain.core.strategy_api import Batches, Context, StepResult, Task, TaskWorker, Worker
 from geartrain.core.sync.initial_sync import check_same_weights
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.papers.msann.multiresolution_weight import MultiResolutionWeight, ProlongationKind
 from geartrain.simulator.descriptions import describes
 from geartrain.simulator.timing_only.task import TimingOnlyTask
@@ -167,7 +168,7 @@ class MultigridWorker(Worker):
         self._level_of_step = strategy.resolution_level_at_step
         self._num_steps = 0
         self._nonfinite_flag = torch.zeros(1, device=ctx.device)
-        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self.model = take_initial_model(task, ctx.seed).to(ctx.device)
         model = task.build_model(ctx.seed).to(ctx.device)
         check_same_weights(nn.ParameterList(model.parameters()), ctx)
         self._multilevel_model = model

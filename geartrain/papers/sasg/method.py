@@ -37,6 +37,7 @@ from geartrain.core.strategy_api import (
     Worker,
     bucketed_hooks,
 )
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -114,7 +115,7 @@ class SASG(AccumulationOptions, Strategy):
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         if ctx.role == "worker":
             return super().bind(ctx, task)
-        model = task.build_model(ctx.seed).to(ctx.device)
+        model = take_initial_model(task, ctx.seed).to(ctx.device)
         return SASGServer(self, ctx, bucket_layouts(trainable_parameters(model), None))
 
     def make_codec(self) -> Codec:

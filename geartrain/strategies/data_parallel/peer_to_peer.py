@@ -35,6 +35,7 @@ from geartrain.core.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.core.worker import FULL_ACCESS
 from geartrain.strategies.data_parallel.ddp import DDP
 
@@ -147,7 +148,7 @@ class ShardedWorker(Stateful, Worker):
     def __init__(self, one_at_a_time: bool, ctx: Context, task: Task, num_microbatches: int) -> None:
         self._one_at_a_time = one_at_a_time
         self._ctx = ctx
-        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self.model = take_initial_model(task, ctx.seed).to(ctx.device)
         self._backward = TaskBackward(task, self.model, ctx.workers, num_microbatches=num_microbatches)
         layout = shard_layout(self.model, ctx.num_workers, "even")
         flat = flatten_parameters(layout)

@@ -42,22 +42,23 @@ def _free_tokens(gap: tuple[int, list[Document]]) -> int:
 
 
 def separates_documents(model: Any) -> bool:
-    """Return whether a document's logits are independent of the one before it in a sequence. This uses up `model`."""
-    model.requires_grad_(False)
+    """Return whether a document's logits are independent of the one before it in a sequence. `model` stays as it is."""
     embeddings: list[Tensor] = []
 
     def keep_output(module: nn.Module, inputs: Any, output: Tensor) -> Tensor:
         embeddings.append(output.requires_grad_())
         return output.clone()  # some models change it in place
 
-    model.get_input_embeddings().register_forward_hook(keep_output)
     input_ids = torch.tensor([[1, 2, 3, 4]])
     position_ids = torch.tensor([[0, 1, 0, 1]])
-    with torch.enable_grad():
+    with model.get_input_embeddings().register_forward_hook(keep_output), torch.enable_grad():
+        was_training = model.training
         try:
-            logits = model(input_ids=input_ids, position_ids=position_ids, use_cache=False).logits
+            logits = model.eval()(input_ids=input_ids, position_ids=position_ids, use_cache=False).logits
         except TypeError:  # it takes no positions
             return False
+        finally:
+            model.train(was_training)
         # A gradient is exactly zero where a difference of outputs would show rounding.
         (gradient,) = torch.autograd.grad(logits[0, 2:].float().logsumexp(-1).sum(), embeddings[0])
     return not gradient[0, :2].any()

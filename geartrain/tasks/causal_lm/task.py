@@ -19,6 +19,7 @@ from geartrain.common.input_files import read_text, record_input_file
 from geartrain.common.parts import load_entry_point
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.definition import Task
+from geartrain.core.task.initial_model import initial_model, kept_seed
 from geartrain.core.task.large_model import lazy_model, should_load_lazily
 from geartrain.tasks.causal_lm.documents import Document, load_documents
 from geartrain.tasks.causal_lm.packing import IGNORE_INDEX, PackedSequences, pack, separates_documents
@@ -219,6 +220,9 @@ class CausalLM(Task):
                 "give packing=false"
             )
 
+    def reads_frozen_weights_from_files(self, model: nn.Module) -> bool:
+        return any(vars(module).get("has_only_pretrained_weights") for module in model.modules())
+
     def schedule_steps(self) -> int | None:
         return self.decay_steps or None
 
@@ -229,6 +233,8 @@ class CausalLM(Task):
 
     @cached_property
     def _separates_documents(self) -> bool:
+        if (seed := kept_seed()) is not None:
+            return separates_documents(initial_model(self, seed))
         # In the stored precision, the weights are mapped from their files instead of copied.
         load = partial(self._from_pretrained, "AutoModelForCausalLM", dtype="auto")
         if not (self.quantized or should_load_lazily(self)):
@@ -254,11 +260,13 @@ class CausalLM(Task):
         dtype = self._base_dtype
         if torch.get_default_device().type == "meta":  # only the structure is needed, and from_pretrained rejects it
             model = AutoModelForCausalLM.from_config(self._load_config(), dtype=dtype, trust_remote_code=False)
-        elif self.quantized:
-            model = self._from_pretrained("AutoModelForCausalLM", dtype=dtype, **nf4_loading_options(dtype))
-            prepare_quantized_layers(model)
         else:
-            model = self._from_pretrained("AutoModelForCausalLM", dtype=dtype)
+            options = nf4_loading_options(dtype) if self.quantized else {}
+            model, info = self._from_pretrained(
+                "AutoModelForCausalLM", dtype=dtype, output_loading_info=True, **options
+            )
+            vars(model)["has_only_pretrained_weights"] = not info["missing_keys"]  # those are initialized at random
+            prepare_quantized_layers(model)
         if getattr(model, "loss_type", None) is None:
             # Transformers infers it from the class name, and warns of older names such as GPT2LMHeadModel.
             vars(model)["loss_type"] = "ForCausalLM"

@@ -12,6 +12,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.core.context import Context
 from geartrain.core.task.definition import Task
+from geartrain.core.task.dry_run import has_batch_norm, is_builtin
+from geartrain.core.task.initial_model import free_initial_model, initial_model
 from geartrain.core.task.loss_group import loss_group
 from geartrain.core.task.rng import fork_rng
 
@@ -26,9 +28,9 @@ _MATMUL_FRACTION = 0.6  # of a large model's step; assumed
 def measure_step_times(ctx: Context, task: Task, num_samples: int) -> list[float]:
     """Return each worker's seconds for a forward and a backward pass over `num_samples` samples, in rank order.
 
-    All workers call this at the same point, and get the same list. It takes about a second, or two passes. These run on
-    a model of their own, so the training's weights, buffers, random numbers and data order stay as they are. Call it
-    before the strategy builds its model, or the device must have room for both.
+    All workers call this at the same point, and get the same list. It takes about a second, or two passes. The training's
+    weights, buffers, random numbers and data order stay as they are. Call it before the strategy builds its model, or
+    the device must have room for both.
 
     Raises:
         ConfigurationError: If the whole model does not fit on a worker's device.
@@ -75,7 +77,10 @@ def measure_matmul_rate(ctx: Context, dtype: torch.dtype) -> float:
 
 def _time_task(ctx: Context, task: Task, num_samples: int) -> float:
     with untimed():
-        model = task.build_model(ctx.seed).to(ctx.device)
+        model = initial_model(task, ctx.seed).to(ctx.device)
+        # Passes leave no traces in a built-in model, other than gradients and the statistics of batch norm.
+        if not is_builtin(task) or task.kind is not None or has_batch_norm(model):
+            free_initial_model()
         batch = task.example_batch(num_samples).to(ctx.device)
 
     def forward_backward() -> None:
@@ -84,7 +89,9 @@ def _time_task(ctx: Context, task: Task, num_samples: int) -> float:
 
     # Workers that share a processor or its memory slow each other down, so they must be timed together.
     dist.barrier(group=ctx.workers)
-    return time_repeatedly(ctx, forward_backward)
+    seconds = time_repeatedly(ctx, forward_backward)
+    model.zero_grad()
+    return seconds
 
 
 def time_repeatedly(ctx: Context, function: Callable[[], None]) -> float:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -60,6 +61,7 @@ from geartrain.core.sync_batch_norm import (
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.client_batches import ClientBatches
 from geartrain.core.task.definition import Task
+from geartrain.core.task.initial_model import keep_initial_model
 from geartrain.core.task.job_batches import JobBatches
 from geartrain.core.task.sharded_batches import ShardedBatches
 from geartrain.core.task.stream import check_shards_can_be_shared
@@ -335,17 +337,19 @@ class Trainer:
             ctx.control_plane.limit_rank_log(self.max_trace_entries)
         rounds = None
         batch_sizes = None
-        if ctx.role == "worker":
-            if self.worker_recipe is not None:
-                check_worker_recipe(self.worker_recipe, self.task, seed=self.seed, steps=self.steps, rank=ctx.rank)
-            batch_sizes = self.local_batch_sizes(ctx)
-            with untimed():
-                rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
-        if self.elastic is not None:
-            join_job(ctx, self.elastic.invite, self.elastic.timeout, is_main=self.elastic.is_main)
-        ctx.adapter = None if self.create_adapter is None else self.create_adapter(ctx)
-        with collect_optimizers() as optimizers:
-            participant = worker or ctx.bind(self.strategy, self.task)
+        if ctx.role == "worker" and self.worker_recipe is not None:
+            check_worker_recipe(self.worker_recipe, self.task, seed=self.seed, steps=self.steps, rank=ctx.rank)
+        loads_whole_model = not (self.strategy.splits_model or ctx.control_plane.has_virtual_clock)
+        with keep_initial_model(ctx.seed) if loads_whole_model else nullcontext():
+            if ctx.role == "worker":
+                batch_sizes = self.local_batch_sizes(ctx)
+                with untimed():
+                    rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
+            if self.elastic is not None:
+                join_job(ctx, self.elastic.invite, self.elastic.timeout, is_main=self.elastic.is_main)
+            ctx.adapter = None if self.create_adapter is None else self.create_adapter(ctx)
+            with collect_optimizers() as optimizers:
+                participant = worker or ctx.bind(self.strategy, self.task)
         check_eval_mode(self.strategy, participant, optimizers)
         plateau = None
         if self.plateau_mode is not None:

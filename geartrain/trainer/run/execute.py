@@ -42,10 +42,12 @@ from geartrain.core.recipe.description import describe_for_workers
 from geartrain.core.results.run_result import RunResult, RunSetup
 from geartrain.core.task.deferred_init import DeferredInitModel, find_shared_memory
 from geartrain.core.task.definition import Task
-from geartrain.core.task.dry_run import is_builtin
+from geartrain.core.task.dry_run import is_builtin, is_too_large_for_dry_run
 from geartrain.core.task.fingerprint import CHANGED_DATA_NOTE
+from geartrain.core.task.initial_model import stop_keeping_initial_model
 from geartrain.core.task.large_model import should_load_lazily
 from geartrain.core.task.lazy_storage import lazily_loaded_parameters
+from geartrain.core.task.meta_model import build_meta_model
 from geartrain.core.task.resident_memory import release_freed_memory
 from geartrain.core.task.stream import uneven_epochs_notes
 from geartrain.core.trace.rank_log import RunRecord
@@ -174,6 +176,8 @@ def _train(
     """Return the run's result and the contents of its log files. `folder` receives the weights, if they are kept."""
     prepared = prepare_training(run, options, startup, backend)
     trainer = replace(prepared.trainer, max_trace_entries=MAX_TRACE_ENTRIES)
+    if not _hands_over_model(run, trainer):
+        stop_keeping_initial_model()
     if not prepared.choice:
         trainer = replace(trainer, hint_after=_HINT_AFTER_SECONDS)
     result = initial_result(setup, run, options, startup, prepared)
@@ -207,6 +211,16 @@ def _train(
     if options.keep_model and folder is not None and not result.error and options.node_role.owns_run:
         result = keep_model(result, trainer, options, folder)
     return result, logs
+
+
+def _hands_over_model(run: BaseRun, trainer: Trainer) -> bool:
+    """Return whether a worker in this process can train the model that the checks have loaded."""
+    launch = current_launch(run.engine)
+    if trainer.strategy.splits_model:
+        return False
+    if launch.size > 1:  # a user's model function may depend on the rank's process group or GPU
+        return is_builtin(trainer.task) and launch.rank in (trainer.active_ranks or range(run.workers))
+    return trainer.num_active_workers(run.workers) + len(trainer.services(run.workers)) == 1
 
 
 def _collect_stages(launch: LaunchedJob, trainer: Trainer, folder: Path) -> bool:
@@ -508,15 +522,33 @@ def convert_weights(trainer: Trainer, source: Path, target: Path | None, result:
         return _convert_weights_lazily(trainer, source, target, result)
     with report_invalid_state(source):
         weights = read_final_weights(source)
+        rebuilt = omitted_checksums(weights)
+        if rebuilt and (adapters := _adapters_without_base(task, weights)) is not None:
+            if target is not None:
+                export_model(task, adapters, target, rebuilt=rebuilt)
+            return _learning_warnings(trainer, build_meta_model(task), [], weights, result)
         model = task.build_model(trainer.seed)
         warnings = _learning_warnings(trainer, model, find_shared_memory(model), weights, result)
         if target is None:
             return warnings
         load_final_weights(model, weights)
-    rebuilt = omitted_checksums(weights)
     del weights  # saving may need as much memory again
     export_model(task, model, target, rebuilt=rebuilt)
     return warnings
+
+
+def _adapters_without_base(task: Task, weights: Mapping[str, Any]) -> nn.Module | None:
+    """Return a large built-in PEFT model with only the saved `weights`, so that its base is not loaded again."""
+    if not is_builtin(task):
+        return None
+    model = build_meta_model(task)
+    if not hasattr(model, "peft_config") or not is_too_large_for_dry_run(model):
+        return None
+    saved = {name: value for name, value in weights.items() if isinstance(value, torch.Tensor)}
+    if saved.keys() != {name for name, parameter in model.named_parameters() if parameter.requires_grad}:
+        return None
+    model.load_state_dict(saved, strict=False, assign=True)
+    return model
 
 
 def _convert_weights_lazily(trainer: Trainer, source: Path, target: Path | None, result: RunResult | None) -> list[str]:

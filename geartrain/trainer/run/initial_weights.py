@@ -14,8 +14,9 @@ from torch import Tensor, nn
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.task.definition import Task
-from geartrain.core.task.dry_run import is_too_large_for_dry_run
-from geartrain.core.task.large_model import is_large_builtin
+from geartrain.core.task.dry_run import is_builtin, is_too_large_for_dry_run
+from geartrain.core.task.initial_model import initial_model, kept_seed
+from geartrain.core.task.large_model import should_load_lazily
 from geartrain.core.task.lazy_storage import WeightLoader
 from geartrain.core.task.model_cache import cached_deferred_model, cached_meta_model
 from geartrain.runtime.launch.launch import LaunchedJob
@@ -83,13 +84,13 @@ def with_weights_of_first_node(launch: LaunchedJob, task: Task, seed: int) -> Ta
 
 def _trained_tensor_loaders(task: Task, seed: int) -> dict[str, WeightLoader]:
     meta_model = cached_meta_model(task)
-    if is_large_builtin(task, meta_model):
+    if is_builtin(task) and should_load_lazily(task, meta_model):
         deferred = cached_deferred_model(task, seed)
         tensors = _trained_tensors(deferred.model)
         return {name: deferred.loaders.get(name, tensor.detach) for name, tensor in tensors.items()}
-    if is_too_large_for_dry_run(meta_model):
+    if is_too_large_for_dry_run(meta_model) and not (is_builtin(task) and kept_seed() is not None):
         return {}
-    return {name: tensor.detach for name, tensor in _trained_tensors(task.build_model(seed)).items()}
+    return {name: tensor.detach for name, tensor in _trained_tensors(initial_model(task, seed)).items()}
 
 
 def _trained_tensors(model: nn.Module) -> dict[str, Tensor]:

@@ -33,6 +33,7 @@ from geartrain.core.strategy_api import Batch, Batches, Context, StepResult, Tas
 from geartrain.core.sync.initial_sync import check_same_weights
 from geartrain.core.task.dry_run import is_batch_norm
 from geartrain.core.task.evaluation import isolated_evaluation
+from geartrain.core.task.initial_model import take_initial_model
 from geartrain.core.task.loss import BatchLoss
 from geartrain.papers.gear_training.cached_gear.cache import ItemCache, ItemsToEncode, gradient_dtype
 from geartrain.papers.gear_training.cached_gear.checks import (
@@ -245,7 +246,7 @@ class CachedGearWorker(Worker):
         self._runs_head = ctx.rank in self._head_ranks
         self._runs_encoder = ctx.rank in self._encoder_ranks
 
-        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self.model = take_initial_model(task, ctx.seed).to(ctx.device)
         check_same_weights(nn.ParameterList(self.model.parameters()), ctx)  # buffers may hold all items' features
         self._encoder = task.unwrap(ItemEncoderTask).find_encoder(self.model)
         self._encode: Callable[[Tensor], Tensor] = self._encoder.forward
