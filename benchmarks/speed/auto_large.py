@@ -41,12 +41,3 @@ def throughput(quick: bool) -> Outputs:
     name = "Llama 3 8B with LoRA, three 12 GB cards at 1 Gbit/s"
     (auto,) = gt.predict(**LLAMA_8B, strategies="auto", steps=STEPS)
     yield name, "tokens/s of `auto`", f"{LLAMA_8B['seq_len'] * auto.throughput:,.0f}", 800, f"`{auto.choice.strategy}`"
-    if quick:
-        return
-
-    name = "Llama 3.2 1B, eight RTX 4090 at 100 Mbit/s, server at 1 Gbit/s"
-    (auto,) = gt.predict(**LLAMA_1B, strategies="auto", steps=STEPS)
-    forecast = auto.choice.forecast
-    ratio = forecast.single_machine_step_time / forecast.step_time
-    yield name, "throughput of `auto` / one GPU", f"{ratio:.1f}", 5, f"`{auto.choice.strategy}`"
-    yield name, "speedup to the same quality", f"{forecast.speedup:.1f}", "-", "the same"

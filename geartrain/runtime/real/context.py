@@ -42,7 +42,7 @@ class RealClock:
             return self._recorder.device_times.now()
         if self._device.type == "mps":
             torch.accelerator.synchronize()
-        elif self._device.type == "cuda" and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        elif self._device.type == "cuda" and torch.cuda.is_initialized():
             torch.cuda.current_stream(self._device).synchronize()
         return self._recorder.now()
 

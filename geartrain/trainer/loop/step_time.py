@@ -28,9 +28,9 @@ _MATMUL_FRACTION = 0.6  # of a large model's step; assumed
 def measure_step_times(ctx: Context, task: Task, num_samples: int) -> list[float]:
     """Return each worker's seconds for a forward and a backward pass over `num_samples` samples, in rank order.
 
-    All workers call this at the same point, and get the same list. It takes about a second, or two passes. The training's
-    weights, buffers, random numbers and data order stay as they are. Call it before the strategy builds its model, or
-    the device must have room for both.
+    All workers call this at the same point, and get the same list. It takes about a second, or two passes. The
+    training's weights, buffers, random numbers and data order stay as they are. Call it before the strategy builds its
+    model, or the device must have room for both.
 
     Raises:
         ConfigurationError: If the whole model does not fit on a worker's device.

@@ -220,7 +220,7 @@ def _hands_over_model(run: BaseRun, trainer: Trainer) -> bool:
         return False
     if launch.size > 1:  # a user's model function may depend on the rank's process group or GPU
         return is_builtin(trainer.task) and launch.rank in (trainer.active_ranks or range(run.workers))
-    return trainer.num_active_workers(run.workers) + len(trainer.services(run.workers)) == 1
+    return trainer.num_active_workers(run.workers) == 1 and not trainer.services(1)
 
 
 def _collect_stages(launch: LaunchedJob, trainer: Trainer, folder: Path) -> bool:

@@ -11,14 +11,14 @@ import geartrain as gt
 from geartrain.core.task import dry_run
 from geartrain.core.task.initial_model import initial_model, keep_initial_model, take_initial_model
 
-INPUTS = torch.linspace(-1, 1, 32).view(8, 4)
+INPUTS = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 
 
 class Pretrained:
     """Builds a model whose first layer comes from a file. Like `from_pretrained`, it rejects the meta device."""
 
     def __init__(self, path, *, is_frozen):
-        save_file(nn.Linear(4, 4).state_dict(), path)
+        save_file({"weight": torch.eye(4), "bias": torch.ones(4)}, path)
         self._path = path
         self._is_frozen = is_frozen
         self.num_loads = 0
