@@ -48,7 +48,7 @@ def random_id() -> str:
     return secrets.token_hex(8)
 
 
-class Stopwatch:
+class AwakeClock:
     """Counts the time in which this process has been running. It must not blame others for its own sleep.
 
     Attributes:
@@ -96,7 +96,7 @@ class RoundProtocol(ABC):
         self._transport = transport
         self._timeout = timeout
         self._clock = clock
-        self._stopwatch = Stopwatch(clock)
+        self._stopwatch = AwakeClock(clock)
         self._lock = threading.RLock()
         self.node = node
         self.step = 0
