@@ -8,7 +8,7 @@ import math
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -47,6 +47,7 @@ class BatchSource:
         prepared: Accelerate's wrapper, if there is one.
         batch_size: The loader's. Individual batches may have other sizes.
         batches_per_step: How many batches the job accumulates.
+        generators: Those whose states form a `SampleOrder`.
         exhausts_sampler: Whether to ask the sampler for more after its last batch, which draws random numbers.
 
     Raises:
@@ -77,7 +78,7 @@ class BatchSource:
         self._requests = _Requests()
         self._index_loader: DataLoader[Any] | None = None
         self._num_epochs_read = 0
-        self._generators = self._find_generators()
+        self.generators = self._find_generators()
         self.batch_size: int = getattr(self._batch_sampler, "batch_size", None) or self._first_batch_size()
 
     def _remove_sharding_of_accelerate(self) -> None:
@@ -137,14 +138,14 @@ class BatchSource:
 
     def current_order(self) -> SampleOrder:
         """Return the order in which the plain loader would read now."""
-        return [generator.get_state() for generator in self._generators]
+        return [generator.get_state() for generator in self.generators]
 
     def seeded_order(self, seed: int) -> SampleOrder:
         """Return an order that depends only on `seed`."""
-        return [torch.Generator().manual_seed(seed + index).get_state() for index in range(len(self._generators))]
+        return [torch.Generator().manual_seed(seed + index).get_state() for index in range(len(self.generators))]
 
     def _set_order(self, order: SampleOrder) -> None:
-        for generator, state in zip(self._generators, order, strict=True):
+        for generator, state in zip(self.generators, order, strict=True):
             generator.set_state(state.cpu().clone())
 
     @contextmanager
@@ -159,18 +160,31 @@ class BatchSource:
             finally:
                 self._set_order(previous)
 
-    def read_epoch(self, epoch: int, order: SampleOrder | None) -> Iterator[StepSamples]:
-        """Yield an epoch's steps. With an `order`, the script's own random numbers neither matter nor change."""
+    def read_epoch(self, epoch: int, order: SampleOrder | None, *, is_first: bool = True) -> Iterator[StepSamples]:
+        """Yield an epoch's steps. With an `order`, the script's own random numbers do not matter.
+
+        A generator that is in the state of `order` advances, as it would with the plain loader.
+
+        Args:
+            is_first: Whether this is the job's first epoch.
+        """
         for owner in (self.dataset, self._batch_sampler, self._sampler):
             if hasattr(owner, "set_epoch"):
                 owner.set_epoch(epoch)
-        batches = self._read_batches()
+        batches = self._read_batches(starts_workers=is_first or not self.loader.persistent_workers)
         state = list(order or self.current_order())
         seeds = itertools.count(order_checksum(state))
 
         def read_step() -> list[Sequence[Any]]:
-            with nullcontext() if order is None else self._using(state, next(seeds)):
+            if order is None:
                 return list(itertools.islice(batches, self.batches_per_step))
+            before = list(state)
+            with self._using(state, next(seeds)):
+                step = list(itertools.islice(batches, self.batches_per_step))
+            for generator, old, new in zip(self.generators, before, state, strict=True):
+                if torch.equal(generator.get_state(), old.cpu()):
+                    generator.set_state(new)
+            return step
 
         current = read_step()
         if not current:
@@ -182,7 +196,7 @@ class BatchSource:
             state = self.current_order()
         yield StepSamples(batches=current, next_order=state)
 
-    def _read_batches(self) -> Iterator[Sequence[Any]]:
+    def _read_batches(self, *, starts_workers: bool) -> Iterator[Sequence[Any]]:
         generator = self.loader.generator
         if self.is_stream:
             yield from self._new_loader(
@@ -190,7 +204,8 @@ class BatchSource:
             )
             return
         # A DataLoader draws its workers' seed before its sampler starts. Doing so too keeps the script's order.
-        torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+        if starts_workers:
+            torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
         limit = None if self.exhausts_sampler else self.num_batches
         for batch in itertools.islice(self._batch_sampler, limit):
             yield list(batch)

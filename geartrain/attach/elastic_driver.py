@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import base64
 import logging
 import math
 import os
@@ -11,6 +13,7 @@ import sys
 import threading
 import time
 import warnings
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -51,6 +54,11 @@ from geartrain.elastic.driver import (
 logger = logging.getLogger(__name__)
 
 _EXIT_AFTER_SIGTERM = 75
+
+EVALUATION_KEY = "evaluation"
+"""The entry of `settings` with the steps between two evaluations, and whether they are counted in each epoch anew."""
+
+_STOP = "stop"
 
 _LEARNING_RATE_ENTRY = re.compile(r"(optimizer|scheduler).*'s (\w+[ _])?lrs?\b")
 """The entries of a recipe that nodes need not agree on, because they take them from the main node."""
@@ -94,6 +102,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self._is_batch_skipped = False  # by the main node, in the open step
         self._has_pending_interrupt = False
         self._has_sigterm = False
+        self._was_interrupted = False
         self._data_checksum: tuple[int, int] | None = None
         self._epoch_pauses = EpochPauses()
         self._step_end_time: float | None = None
@@ -122,6 +131,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
                 previous(signum, frame)
 
         def on_ctrl_c(signum: int, frame: Any) -> None:
+            self._was_interrupted = True
             # A loader's processes inherit this handler.
             if self._has_pending_interrupt or not self.dispatcher.is_in_step or os.getpid() != process:
                 self._has_pending_interrupt = False
@@ -146,6 +156,11 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
                 f"this elastic job has {self._length} steps, but the loop now asks for {num_steps}.\n"
                 "  give its whole length to one call of job.epochs or job.steps"
             )
+
+    def follow_setting(self, name: str, own: Any) -> Any:
+        if self.node.is_main or self._job is None or self.node.record is None:
+            return own
+        return self.node.record.spec.settings.get(name, own)
 
     def _prepare_shares(self) -> None:
         return  # the job's record has them
@@ -184,6 +199,9 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if plan.local_samples is not None:
             job.local_position = self.position.local_samples_read
         job.begin(self.step)
+        # Handlers run in reverse order, and the node must say that it leaves before its connection closes.
+        atexit.register(self.close)
+        self._cleanup.callback(atexit.unregister, self.close)
         return job
 
     def _describe_job(self, strategy: Strategy) -> JobSpec:
@@ -223,7 +241,50 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     def _follows_speed(self) -> bool:
         return True
 
+    def _follow_first_worker(self) -> None:
+        self._follow_main_script(is_stopping=False)
+
+    def _follow_main_script(self, *, is_stopping: bool) -> None:
+        """After an epoch or an evaluation, learn whether the main node's script goes on, and in which order.
+
+        A node that went ahead would be in the middle of a round at an early stop, and its local steps would be lost.
+        """
+        if self._job is None or self.node.record is None or not (self._is_between_epochs or self._is_after_evaluation):
+            return
+        if self.step >= (self.node.record.spec.steps or math.inf):
+            return
+        decision: Any = None
+        if self.node.is_main and is_stopping:
+            decision = _STOP
+        elif self.node.is_main and self._is_between_epochs:
+            order = self._generator_states()
+            if order_checksum(order) != order_checksum(self.position.order):
+                decision = [_encode_generator(state) for state in order]
+        start = time.monotonic()
+        decisions = self.node.all_gather(decision)
+        if self._step_end_time is not None:  # this wait is no part of the script's pause
+            self._step_end_time += time.monotonic() - start
+        if decisions is not None:
+            decision = decisions[0]
+        if decision == _STOP:
+            self.has_ended = True
+            return
+        self._ordered_step = self.step
+        if decision is not None:
+            self.position.order = [_decode_generator(text) for text in decision]
+
+    @property
+    def _is_after_evaluation(self) -> bool:
+        evaluation = self.follow_setting(EVALUATION_KEY, self.settings.get(EVALUATION_KEY))
+        if evaluation is None or self.step == self._ordered_step:
+            return False
+        interval, is_per_epoch = evaluation
+        steps = self.position.index if is_per_epoch else self.step
+        return bool(steps % interval == 0)
+
     def _next_share(self) -> BatchShare | None:
+        if self.has_ended:
+            return None
         if self._job is None:
             self._job = self._begin()
         ready_time = time.monotonic()
@@ -477,9 +538,17 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     # --- the end ---
 
+    @property
+    def _is_complete(self) -> bool:
+        """A script that leaves its loop by itself has stopped early, and needs no checkpoint to continue."""
+        is_interrupted = self._was_interrupted or self._has_sigterm or self.node.has_left or sys.exception()
+        return super()._is_complete or not is_interrupted
+
     def _finish(self) -> None:
         if not self.node.is_main and self.dispatcher.is_in_step:  # it was interrupted in the middle of an exchange
             return
+        if self._share is None and not self.has_ended:
+            self._follow_main_script(is_stopping=True)
         if self._job is None:
             self._job = self._begin()
         self._share = None
@@ -509,6 +578,14 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         finally:
             self.node.close(None if error is None else describe_error(error))
             self._cleanup.close()
+
+
+def _encode_generator(state: Tensor) -> str:
+    return base64.b64encode(zlib.compress(state.numpy().tobytes())).decode()
+
+
+def _decode_generator(text: str) -> Tensor:
+    return torch.frombuffer(bytearray(zlib.decompress(base64.b64decode(text))), dtype=torch.uint8)
 
 
 def _encode_tensor(value: Tensor) -> dict[str, Any]:

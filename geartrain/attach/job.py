@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
 from geartrain.attach.work_split import LossReduction, WorkPlan
 from geartrain.common.errors import StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 PROGRESS_KEY = "job"
 """The entry of `AttachedJob.state_dict` that does not belong to the strategy."""
-
-_EPOCHS_KEY = "epochs"
 
 
 class AttachedJob:
@@ -142,9 +140,9 @@ class AttachedJob:
             raise StrategyError("job.epochs needs the training data; call loader = job.shard(loader) first")
         epochs = _as_range("job.epochs", bounds)
         self._check_not_exhausted("epochs", epochs, self.driver.position.epoch)
-        self.driver.settings[_EPOCHS_KEY] = [epochs.start, epochs.stop, epochs.step]
+        self.driver.settings[EPOCHS_KEY] = [epochs.start, epochs.stop, epochs.step]
         if (spec := self._job_to_follow()) is not None:
-            main_bounds: Any = spec.settings.get(_EPOCHS_KEY)
+            main_bounds: Any = spec.settings.get(EPOCHS_KEY)
             epochs = range(*main_bounds) if main_bounds else epochs
         elif self.step == 0 and epochs.start > 0 and self.ctx.node_role.owns_run:
             self.driver.step = self._steps_before_epoch(epochs.start)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from geartrain.attach.batch_source import BatchSource, StepSamples, order_checksum
-from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
 from geartrain.attach.work_split import BatchShare, LossReduction, Microbatch, WorkPlan, split_each_batch
 from geartrain.common.errors import RunError, StrategyError
 
@@ -92,7 +92,7 @@ class ShardedLoader:
             coupled_loss=coupled_loss,
         )
         driver.set_plan(plan)
-        driver.get_initial_order = source.current_order
+        driver.generators = source.generators
 
     def __getattr__(self, name: str) -> Any:
         # `self._source` would recurse on the empty object that `copy` creates.
@@ -146,8 +146,13 @@ class ShardedLoader:
             driver.set_length(driver.step + max(0, len(remaining) * driver.plan.steps_per_epoch - position.index))
         if not remaining:  # such as range(4, 4), in a script that resumes after its last epoch
             return
-        while position.epoch < epochs.stop:
-            if driver.begin_step() is None or position.epoch >= epochs.stop:
+
+        def has_epoch() -> bool:
+            _, stop, _ = driver.follow_setting(EPOCHS_KEY, (epochs.start, epochs.stop, epochs.step))
+            return bool(position.epoch < stop)
+
+        while has_epoch():
+            if driver.begin_step() is None or not has_epoch():
                 return
             epoch = position.epoch
             if position.index > 0:
@@ -237,11 +242,12 @@ class ShardedLoader:
 
     def _open_epoch(self) -> _Reader:
         position = self._position
+        is_first = self._driver.step <= position.index
         if self._driver.is_alone and position.index == 0 and not position.is_restored:
             position.order = self._source.current_order()
-            steps = self._source.read_epoch(position.epoch, None)
+            steps = self._source.read_epoch(position.epoch, None, is_first=is_first)
         else:
-            steps = self._source.read_epoch(position.epoch, position.order)
+            steps = self._source.read_epoch(position.epoch, position.order, is_first=is_first)
 
         def take_step(steps: Iterator[StepSamples], share: BatchShare) -> _TakenStep | None:
             step = next(steps, None)

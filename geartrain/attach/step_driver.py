@@ -39,6 +39,10 @@ logger = logging.getLogger(__name__)
 _MEASURED_STEPS = 5
 """Under `auto`, workers divide the batch by their speeds once, after this many steps. Chosen, not measured."""
 
+STEPS_KEY = "steps"
+EPOCHS_KEY = "epochs"
+"""The entries of `StepDriver.settings` with the end of `job.steps`, and with the arguments of `job.epochs`."""
+
 _TRAINED_OPTIMIZERS = weakref.WeakSet[Any]()
 """Those of this process's earlier jobs, with which a script may begin another."""
 
@@ -49,7 +53,7 @@ class LoaderPosition:
 
     Attributes:
         index: The completed steps of this epoch.
-        order: The `SampleOrder` of this epoch. Empty before the first step.
+        order: The `SampleOrder` of this epoch. Empty before the first step, and a guess between two epochs.
         local_samples_read: This node's position in its own data.
         is_restored: Whether the position comes from a checkpoint or another node.
     """
@@ -80,7 +84,7 @@ class StepObserver:
         """Called if the loop is about to stop early. It must not wait for other workers, which may be gone."""
 
     def finish(self, *, is_complete: bool) -> None:
-        """Called before the job's last exchanges, with whether the loop has taken all the steps that it announced."""
+        """Called before the job's last exchanges, with whether nothing is left to resume."""
 
     def close(self) -> None:
         """Called once, even after an error."""
@@ -101,7 +105,7 @@ class StepDriver:
         settings: The loop's options for the other nodes of an elastic job; see `JobSpec`. Set before the first step.
         observer: Writes the job's own checkpoints, if it has any.
         has_live_schedules: Whether the schedules include the effect of the script's code for the start of this epoch.
-        get_initial_order: Set by a sharded loader.
+        generators: Those from which a sharded loader draws its order.
         on_step_end: Called once, when the open step ends.
         num_ended_steps: Counts the steps of this process, and so identifies the open one.
         has_ended: Whether the job has no more steps for this node.
@@ -121,7 +125,9 @@ class StepDriver:
         self.position = LoaderPosition()
         self.schedulers: list[Any] = []
         self.extra_state: list[Any] = []
-        self.get_initial_order: Callable[[], list[Tensor]] = list
+        self.generators: list[torch.Generator] = []
+        self._saved_generators: list[Tensor] = []
+        self._ordered_step = 0  # the first step of the last epoch whose order is final
         self.on_step_end: Callable[[], None] | None = None
         self.num_ended_steps = 0
         self.has_ended = False
@@ -223,6 +229,10 @@ class StepDriver:
             step_hooks.set_remaining_steps(num_steps - self.step)
         self.dispatcher.remaining_steps = num_steps - self.step
 
+    def follow_setting(self, name: str, own: Any) -> Any:
+        """Return the main node's entry of `settings`, or `own`. It changes if that node restarts with another."""
+        return own
+
     def _start(self) -> None:
         """Prepare the first step. The loop may have loaded a checkpoint since `attach`."""
         self.observer.start()
@@ -232,17 +242,35 @@ class StepDriver:
                 f"the workers have loaded checkpoints of the steps {min(steps):.0f} to {max(steps):.0f}.\n"
                 "  load checkpoints of the same step on all"
             )
-        if not self.position.order:
-            for state in self.get_initial_order():
-                if self.ctx.num_workers > 1:
-                    sent = state.to(self.ctx.device)
-                    dist.broadcast(sent, group=self._own_group(), group_src=0)
-                    state.copy_(sent)
-                self.position.order.append(state)
+        for generator, state in zip(self.generators, self._saved_generators, strict=False):
+            generator.set_state(state.cpu().clone())
+        self._broadcast_order(self.position.order or self._generator_states())
         if self.ctx.rank > 0 and self.plan.batch is not None:
             self._reseed(self.ctx.rank)
         if self.dispatcher.step_hooks.pace is not None:
             self._check_schedulers_are_attached("with period_seconds, a slow worker skips steps")
+
+    def _generator_states(self) -> list[Tensor]:
+        return [generator.get_state() for generator in self.generators]
+
+    def _broadcast_order(self, order: list[Tensor]) -> None:
+        self.position.order = list(order)
+        self._ordered_step = self.step
+        if self.ctx.num_workers == 1:
+            return
+        for index, state in enumerate(order):
+            sent = state.to(self.ctx.device, copy=True)
+            dist.broadcast(sent, group=self._own_group(), group_src=0)
+            self.position.order[index] = sent.cpu()
+
+    @property
+    def _is_between_epochs(self) -> bool:
+        return bool(self.generators) and self.position.index == 0 and self.step != self._ordered_step
+
+    def _follow_first_worker(self) -> None:
+        """Called between two steps. An epoch's order depends on all that the script has drawn, even to evaluate."""
+        if self._is_between_epochs:
+            self._broadcast_order(self._generator_states())
 
     def _check_optimizers_not_ahead(self) -> None:
         """The job would repeat the data and the steps of a script that has resumed without telling it."""
@@ -274,11 +302,12 @@ class StepDriver:
     def steps(self, count: int, *, assigns_rows: bool) -> Iterator[int]:
         """Implement `AttachedJob.steps`."""
         self.set_length(count)
+        self.settings[STEPS_KEY] = count
         self.end_step_if_taken()
         pace = self.dispatcher.step_hooks.pace
-        while self.step < count:
+        while self.step < self.follow_setting(STEPS_KEY, count):
             share = self.begin_step()
-            if share is None or self.step >= count:
+            if share is None or self.step >= self.follow_setting(STEPS_KEY, count):
                 return
             if pace is not None and not pace.begin_step():
                 self._skip_step()
@@ -313,6 +342,7 @@ class StepDriver:
         if not self._has_started:
             self._start()
             self._has_started = True
+        self._follow_first_worker()
         self.observer.before_step()
         self._share = self._next_share()
         self._num_samples = 0
@@ -456,8 +486,12 @@ class StepDriver:
                 self._num_skipped_batches,
                 self.num_ended_steps,
             )
-        self.observer.finish(is_complete=self._length is not None and self.step >= self._length)
+        self.observer.finish(is_complete=self._is_complete)
         self._finish()
+
+    @property
+    def _is_complete(self) -> bool:
+        return self._length is not None and self.step >= self._length
 
     def _finish(self) -> None:
         self.dispatcher.finish()
@@ -627,16 +661,23 @@ class StepDriver:
         self.position.index = state["index"]
         self.position.order = list(state["order"])
         self.position.is_restored = True
+        self._ordered_step = self.step
         for item, item_state in zip(objects, state["objects"], strict=True):
             item.load_state_dict(on_devices_of(item.state_dict(), item_state))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         self._restore_schedules(keep_holding=True)
-        return {**self.shared_state_dict(), "local_samples_read": self.position.local_samples_read}
+        state = self.shared_state_dict()
+        state["local_samples_read"] = self.position.local_samples_read
+        state["generators"] = self._generator_states()
+        if self._is_between_epochs:
+            state["order"] = self._generator_states()
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`."""
         self.load_shared_state_dict(state)
         self.position.local_samples_read = state["local_samples_read"]
+        self._saved_generators = state["generators"]
         self._has_resumed_in_epoch = self.position.index > 0

@@ -63,7 +63,7 @@ class JobLog:
     def show_members(self, record: JobRecord) -> None:
         """Log the members of a step or a round that this node takes part in, if they have changed."""
         members = [member.id for member in record.members]
-        if members == self._members:
+        if members == self._members or record.end_step is not None:  # no step follows
             return
         self.update()
         self._members = members

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
+from lightning.fabric.utilities.seed import _collect_rng_states, _set_rng_states
 from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, Timer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.call import _call_strategy_hook
@@ -17,7 +19,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.attach.elastic_driver import ElasticStepDriver
+from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep
@@ -137,8 +139,15 @@ class GeartrainStrategy(DDPStrategy):
     # --- elastic jobs ---
 
     def setup_environment(self) -> None:
-        super().setup_environment()
         trainer = self.lightning_module.trainer
+        random_states = _collect_rng_states(include_cuda=False)
+        super().setup_environment()
+        if self.world_size == 1 or script_node() is not None:
+            # DDP resets the seed here, unlike a single device. That would change the order of the samples.
+            _set_rng_states(random_states)
+        if self.world_size == 1:  # nor does a single device replace the samplers
+            self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
+            warnings.filterwarnings("ignore", "It is recommended to use .*sync_dist=True")
         if is_helper_node():
             self._leave_outputs_to_main_node()
         if trainer.state.fn == "fit" and script_node() is not None:
@@ -222,7 +231,9 @@ class GeartrainStrategy(DDPStrategy):
         trainer = self.lightning_module.trainer
         assert isinstance(job.driver, ElasticStepDriver), "only an elastic job has its own steps"
         job.driver.settings.update({name: getattr(owner, name) for owner, name in self._length_settings()})
-        self._set_while_training(self, "_logs", JobLogs(job.driver, epoch_loop._results))
+        if trainer.enable_validation and isinstance(trainer.val_check_batch, int):
+            job.driver.settings[EVALUATION_KEY] = [trainer.val_check_batch, trainer.check_val_every_n_epoch is not None]
+        self._set_while_training(self, "_logs", JobLogs(job.driver, epoch_loop._results, self.lightning_module))
         if self._is_helper:  # it has no validation loss, and gets the learning rate from the main node
             configs = [config for config in trainer.lr_scheduler_configs if not config.reduce_on_plateau]
             self._set_while_training(self, "lr_scheduler_configs", configs)
@@ -238,6 +249,8 @@ class GeartrainStrategy(DDPStrategy):
         assert self._loop.job is not None, "the steps come from it"
         self._loaded_step = step
         self._microbatch_index = 0
+        for owner, name in self._length_settings():  # a restarted main node may train for longer
+            setattr(owner, name, self._loop.job.driver.follow_setting(name, getattr(owner, name)))
         fit_loop = self.lightning_module.trainer.fit_loop
         skipped_epochs = step.epoch - fit_loop.epoch_progress.current.processed
         batches = fit_loop.epoch_loop.batch_progress

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torchmetrics import MeanMetric
 
 from geartrain.attach.elastic_driver import ElasticStepDriver
 
@@ -20,12 +21,15 @@ class JobLogs:
 
     Args:
         results: The collection in which Lightning keeps the values of the training loop.
+        module: Its `MeanMetric` objects are combined too, since many scripts log their loss in one.
     """
 
-    def __init__(self, driver: ElasticStepDriver, results: Any) -> None:
+    def __init__(self, driver: ElasticStepDriver, results: Any, module: nn.Module) -> None:
         self._driver = driver
         self._results = results
         self._own_values = defaultdict[str, list[tuple[Tensor, float]]](list)
+        self._metrics = {f"metric {name}": each for name, each in module.named_modules() if type(each) is MeanMetric}
+        self._sample_weighted_metrics: set[str] = set()
 
     @contextmanager
     def collecting(self, weight: float) -> Iterator[None]:
@@ -37,34 +41,70 @@ class JobLogs:
             if not isinstance(value, Tensor) or not (meta.is_mean_reduction or meta.is_sum_reduction):
                 update_metrics(key, value, batch_size)
                 return
-            value = value.detach().float()
-            self._own_values[key].append((value, weight))
-            if weight == 0:  # the micro-batch only repeats another worker's sample
-                return
-            if meta.is_mean_reduction:
-                self._driver.add_sums({key: weight * value, key + _WEIGHT_SUFFIX: weight})
-            else:
-                self._driver.add_sums({key: value})
+            self._add(key, value, weight, is_sum=meta.is_sum_reduction)
 
         self._results.update_metrics = collect
         try:
-            yield
+            with ExitStack() as stack:
+                for key in self._metrics:
+                    stack.enter_context(self._collecting_metric(key, weight))
+                yield
         finally:
             del self._results.update_metrics
+
+    @contextmanager
+    def _collecting_metric(self, key: str, fraction: float) -> Iterator[None]:
+        """Let the metric's updates in this block last only until its end."""
+        metric = self._metrics[key]
+        update = metric.update
+        state = {name: getattr(metric, name).clone() for name in ("mean_value", "weight")}
+
+        def collect(value: Any, weight: Any = None) -> None:
+            update(value, weight)
+            values = torch.as_tensor(value, device=metric.device)
+            if weight is not None or values.numel() > 1:
+                self._sample_weighted_metrics.add(key)
+            self._add(key, values.float().mean(), fraction, is_sum=False)
+
+        vars(metric)["update"] = collect
+        try:
+            yield
+        finally:
+            vars(metric).update(state, update=update)
+
+    def _add(self, key: str, value: Tensor, weight: float, *, is_sum: bool) -> None:
+        value = value.detach().float()
+        self._own_values[key].append((value, weight))
+        if weight == 0:  # the micro-batch only repeats another worker's sample
+            return
+        if is_sum:
+            self._driver.add_sums({key: value})
+        else:
+            self._driver.add_sums({key: weight * value, key + _WEIGHT_SUFFIX: weight})
 
     def log_step(self, num_samples: int) -> None:
         """Log what the job has committed since the last call. Between two rounds, a mean is that of this worker."""
         sums = self._driver.take_job_sums()
         for key, own in self._own_values.items():
             first, _ = own[0]
-            if self._results[key].meta.is_sum_reduction:
+            if key not in self._metrics and self._results[key].meta.is_sum_reduction:
                 value = first.new_tensor(sums.get(key, 0.0))
             elif key in sums:
                 value = first.new_tensor(sums[key] / sums[key + _WEIGHT_SUFFIX])
             else:
                 value = _weighted_mean(own)
-            self._results.update_metrics(key, value, num_samples)
+            if key in self._metrics:
+                self._update_metric(key, value, num_samples)
+            else:
+                self._results.update_metrics(key, value, num_samples)
         self._own_values.clear()
+
+    def _update_metric(self, key: str, value: Tensor, num_samples: int) -> None:
+        metric = self._metrics[key]
+        metric(value, num_samples if key in self._sample_weighted_metrics else None)
+        for result in self._results.values():
+            if result.value is metric:  # it has copied the micro-batch's value
+                result._forward_cache = metric._forward_cache
 
 
 def _weighted_mean(values: list[tuple[Tensor, float]]) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -12,7 +13,7 @@ from typing import Any
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
 
-from geartrain.attach.elastic_driver import ElasticStepDriver
+from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep
@@ -178,6 +179,8 @@ class GeartrainTrainer(Trainer):
             self._job_steps.connect(job)
             self._share_losses(job)
             job.driver.settings.update({name: getattr(self.args, name) for name in _SCHEDULE_ARGUMENTS})
+            if self.args.eval_strategy == "steps":
+                job.driver.settings[EVALUATION_KEY] = [self.state.eval_steps, False]
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX), self._embedded_state)
         self._loop.set_progress(self.state.global_step, self.state.max_steps)
@@ -231,6 +234,9 @@ class GeartrainTrainer(Trainer):
         )
         self.add_callback(_HelperCallback(self._loop))
         self._restore.callback(self.remove_callback, _HelperCallback)
+        trainer_logger = logging.getLogger(Trainer.__module__)
+        trainer_logger.addFilter(_is_not_about_empty_epoch)
+        self._restore.callback(trainer_logger.removeFilter, _is_not_about_empty_epoch)
 
     def set_initial_training_values(self, *args: Any, **options: Any) -> Any:
         """Return the length of the training. On other nodes it has no end, since a restarted job repeats steps."""
@@ -352,6 +358,11 @@ class GeartrainTrainer(Trainer):
         else:
             self._loop.detach_strategy()
             super()._load_best_model()
+
+
+def _is_not_about_empty_epoch(record: logging.LogRecord) -> bool:
+    """Another node learns that the job has ended by asking for a step, perhaps the first of an epoch."""
+    return "not to be a single sample" not in str(record.msg)
 
 
 class _EpochCallback(TrainerCallback):

@@ -1,7 +1,9 @@
 """Scripts on two nodes and a real server, compared with their single-process runs. The second node joins late."""
 
+import atexit
 import os
 import signal
+import sys
 import time
 from collections import Counter
 from contextlib import suppress
@@ -212,6 +214,23 @@ def test_another_node_that_stops_only_leaves(how, job_server, tmp_path):
     assert not (tmp_path / "node-1" / ".geartrain").exists()
 
 
+def test_another_node_whose_script_dies_of_ctrl_c_has_left(job_server, tmp_path):
+    def script(node):
+        atexit._clear()  # those of the fork server
+
+        def stop(job):
+            if node.index and job.step >= 10:
+                sys.last_value = KeyboardInterrupt()
+                atexit._run_exitfuncs()
+                sys.exit()
+
+        stoppable_loop(node, attach_ddp, stop)
+        return [event.kind for event in gt.init().elastic.record.events]
+
+    main, _ = run_nodes(script, job_server, tmp_path, join_step=2, may_fail=True)
+    assert main.result == ["joined", "joined", "left"]
+
+
 @pytest.mark.parametrize(("how", "saved_step"), [("SIGINT", 11), ("SIGTERM", 11), ("exception", 10)])
 def test_the_main_node_saves_when_it_stops_and_resumes_without_any_code(how, saved_step, job_server, tmp_path):
     def resume(node):
@@ -400,3 +419,69 @@ def test_another_node_follows_the_main_nodes_batch_and_epochs_and_saves_nothing(
     torch.testing.assert_close(other.result, (main.result[0], []))
     assert Counter(main.rows + other.rows) == dict.fromkeys(range(60), 4)
     assert max(len(rows) for rows in other.batches) <= 4
+
+
+def evaluating_loop(node, *, strategy="ddp", epochs=50, last_epoch=None, crash_step=None):
+    """Five steps per epoch, in the order of the global generator. Only the main node evaluates, and stops early."""
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    job = gt.attach(model, optimizer, strategy=strategy, checkpoint_every=1) if node else Unattached()
+    loader = job.shard(DataLoader(range(60), 12, shuffle=True, num_workers=1, persistent_workers=True))
+    for epoch in job.epochs(epochs):
+        for rows in loader:
+            if node:
+                node.on_batch(job, rows)
+                if job.step == crash_step:
+                    job.close()
+                    return None
+            optimizer.zero_grad()
+            (model(INPUTS[rows]) - TARGETS[rows]).square().mean().backward()
+            optimizer.step()
+        job.mean(epoch)
+        if job.is_main:
+            list(DataLoader(range(60), 30))
+            if epoch == last_epoch:
+                break
+    job.finish()
+    return flat_weights(model)
+
+
+def test_an_early_stop_has_the_plain_order_and_leaves_no_checkpoint(job_server, tmp_path):
+    def script(node):
+        atexit._clear()  # those of the fork server
+        weights = evaluating_loop(node, last_epoch=3)
+        atexit._run_exitfuncs()
+        return weights
+
+    nodes = run_nodes(script, job_server, tmp_path, join_step=2)
+    assert_all_equal(nodes, evaluating_loop(None, last_epoch=3))
+    assert not list(tmp_path.rglob(".geartrain"))
+
+
+def test_an_early_stop_keeps_the_local_steps_of_all_nodes(tmp_path):
+    def script(node, **options):
+        node.seconds_per_sample = 0.01
+        weights = evaluating_loop(node, strategy="local_sgd:period=4", **options)
+        return weights, gt.init().elastic.record.samples
+
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        main, other = run_nodes(partial(script, last_epoch=1), server, tmp_path, join_step=None)
+    assert len(main.rows + other.rows) == main.result[1] == 120
+    torch.testing.assert_close(main.result, other.result)
+
+
+def test_a_node_follows_a_main_node_that_restarts_with_more_epochs(job_server, tmp_path):
+    def script(node):
+        if node.index == 0:
+            evaluating_loop(node, epochs=2, crash_step=8)
+            os.environ["GEARTRAIN_RESUME"] = "1"
+            node.join_step = 8
+            node.may_join.clear()
+        weights = evaluating_loop(node, epochs=2 if node.index else 5)
+        return weights, [event.kind for event in gt.init().elastic.record.events]
+
+    main, other = run_nodes(script, job_server, tmp_path, join_step=2)
+    for node in (main, other):
+        torch.testing.assert_close(node.result[0], evaluating_loop(None, epochs=5))
+    assert main.result[1] == ["joined", "joined"]
+    assert len(other.batches) > 15

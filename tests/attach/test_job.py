@@ -142,6 +142,26 @@ def test_a_checkpoint_has_the_position_in_the_data(workers, stop):
     assert torch.equal(resumed[0][0], whole[0][0]) and resumed[0][2] == 12
 
 
+@pytest.mark.parametrize("options", [{}, {"generator": torch.Generator}])
+def test_the_order_follows_what_the_first_worker_draws_between_epochs(options):
+    def main(ctx, is_plain=False):
+        model, optimizer, job = start()
+        if is_plain:
+            job.finish()
+            job = Unattached()
+        torch.manual_seed(3)
+        loader = job.shard(DataLoader(DATASET, 16, shuffle=True, **{key: make() for key, make in options.items()}))
+        for _ in job.epochs(3):
+            for (rows,) in loader:
+                take_step(model, optimizer, rows)
+            if job.is_main:
+                list(DataLoader(DATASET, 32))  # as an evaluation does
+        job.finish()
+        return flat_weights(model)
+
+    torch.testing.assert_close(run(main, 2)[0], run(partial(main, is_plain=True), 1)[0])
+
+
 def test_peeking_uses_no_step_and_a_break_starts_a_new_epoch():
     def main(ctx):
         model, optimizer, job = start()

@@ -163,9 +163,11 @@ class Adversarial(Supervised):
 
 
 def lightning_trainer(node, kind="rows", resume=False, strategy="ddp"):
+    lightning.seed_everything(1)
     module = Adversarial(node) if kind == "gan" else Supervised(node)
     batch_size, accumulation = (15, 1) if kind == "gan" else batch_and_accumulation(node)
-    loader = DataLoader(range(ROWS), batch_size, shuffle=True, generator=torch.Generator().manual_seed(0))
+    # The order depends on the global generator, from which the model and each validation draw too.
+    loader = DataLoader(range(ROWS), batch_size, shuffle=True)
     if kind == "stream":
         loader = DataLoader(Stream(range(ROWS)), batch_size)
     trainer = lightning.Trainer(

@@ -127,6 +127,7 @@ def lightning_script(launch):
     import lightning
     from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
     from lightning.pytorch.loggers import CSVLogger
+    from torchmetrics import MeanMetric
 
     from geartrain.integrations.lightning import GeartrainStrategy
 
@@ -134,11 +135,14 @@ def lightning_script(launch):
         def __init__(self):
             super().__init__()
             self.layers = make_model()
+            self.mean_loss = MeanMetric()
 
         def training_step(self, rows, index):
             launch.on_batch(self.global_step, rows)
             loss = mse_loss(self.layers(INPUTS[rows]), TARGETS[rows])
             self.log("loss", loss, on_step=True, on_epoch=True)
+            self.mean_loss(loss)
+            self.log("mean_loss", self.mean_loss, on_step=True, on_epoch=True)
             self.log("samples", float(len(rows)), on_step=False, on_epoch=True, reduce_fx="sum")
             return loss
 
