@@ -35,7 +35,8 @@ class ScriptNode:
         time.sleep(self.seconds_per_sample * len(rows))
         if self.index == 0 and job.step == self.join_step and not self.may_join.is_set():
             self.may_join.set()
-            while not gt.init().elastic.waiting_nodes():
+            node = gt.init().elastic
+            while len(node.record.members) == 1 and not node.waiting_nodes():
                 time.sleep(0.02)
 
     @property
