@@ -24,9 +24,10 @@ MAX_REDUNDANT_BYTES = 2**15
 """What an all-reduce may send in addition, to save its second phase."""
 
 # CPU seconds on one core of an AMD EPYC server.
-SECONDS_PER_ROUND = 5e-3
-SECONDS_PER_MESSAGE = 2e-4  # to send one and receive one
-SECONDS_PER_BYTE = 4e-9  # likewise, including TLS
+_SECONDS_PER_ROUND = 5e-3
+_SECONDS_PER_MEMBER = 1e-3  # for its weight, its report and its part of the record
+_SECONDS_PER_MESSAGE = 2e-4  # to send one and receive one
+_SECONDS_PER_BYTE = 4e-9  # likewise, including TLS
 _INT4_ENCODE_SECONDS = 3e-9  # per value
 _INT4_DECODE_SECONDS = 1.5e-9
 
@@ -110,9 +111,19 @@ def num_phases(route: Route, bucket_bytes: float, num_nodes: int) -> int:
     return 2 if route == "all_to_all" else 1
 
 
-def latency_seconds(phases: int, round_trip: float) -> float:
-    """Return what a round waits for the members' weights, for that many phases, and for its commit."""
-    return (1 + phases + 2) * round_trip / 2
+def fixed_cpu_seconds(num_nodes: int) -> float:
+    """Return the CPU time of opening and committing a round."""
+    return _SECONDS_PER_ROUND + num_nodes * _SECONDS_PER_MEMBER
+
+
+def transport_cpu_seconds(nbytes: float, num_messages: float) -> float:
+    """Return the CPU time in which a worker sends that much, and receives as much."""
+    return num_messages * _SECONDS_PER_MESSAGE + nbytes * _SECONDS_PER_BYTE
+
+
+def window_seconds(nbytes: float, round_trip: float) -> float:
+    """Return the shortest time in which flow control lets a worker send `nbytes`."""
+    return nbytes / MAX_BYTES_IN_FLIGHT * round_trip
 
 
 def bytes_per_node(load: RoundLoad, num_nodes: int, workers_per_node: int = 1) -> float:
@@ -132,13 +143,12 @@ def predict_round(load: RoundLoad, network: Network, num_nodes: int, workers_per
     if num_nodes == 1:
         return RoundTime()
     phases = num_phases(load.route, load.payload_bytes / load.num_buckets, num_nodes)
-    latency = latency_seconds(phases, network.round_trip)
+    latency = (1 + phases + 2) * network.round_trip / 2
 
     nbytes = bytes_per_node(load, num_nodes, workers_per_node)
     transfer = nbytes / min(network.bandwidth, network.server_bandwidth / num_nodes)
-    transfer = max(transfer, nbytes / MAX_BYTES_IN_FLIGHT * network.round_trip)
-    num_messages = (1 + phases * load.num_buckets) * (num_nodes - 1)
-    transport_cpu = num_messages * SECONDS_PER_MESSAGE + nbytes * SECONDS_PER_BYTE
+    transfer = max(transfer, window_seconds(nbytes, network.round_trip))
+    transport_cpu = transport_cpu_seconds(nbytes, phases * load.num_buckets * (num_nodes - 1))
 
     num_workers = num_nodes * workers_per_node
     codec = load.encode_seconds + load.decode_seconds
@@ -150,7 +160,7 @@ def predict_round(load: RoundLoad, network: Network, num_nodes: int, workers_per
     # Nothing overlaps the encoding of the first bucket, or the decoding of the last.
     first_and_last = codec / load.num_buckets
     busy = max(transfer, transport_cpu, codec - first_and_last) + first_and_last
-    total = SECONDS_PER_ROUND + latency + busy
+    total = fixed_cpu_seconds(num_nodes) + latency + busy
     return RoundTime(latency=latency, transfer=transfer, transport_cpu=transport_cpu, codec=codec, total=total)
 
 
@@ -162,6 +172,6 @@ def fit_bandwidth(
     If the latency and the CPU explain all of that time, the link may be faster. This then returns a lower bound.
     """
     unlimited = predict_round(load, Network(bandwidth=math.inf, round_trip=round_trip), num_nodes, workers_per_node)
-    busy = max(seconds, unlimited.total) - SECONDS_PER_ROUND - unlimited.latency
+    busy = max(seconds, unlimited.total) - fixed_cpu_seconds(num_nodes) - unlimited.latency
     transfer = busy - unlimited.codec / load.num_buckets
     return bytes_per_node(load, num_nodes, workers_per_node) / transfer

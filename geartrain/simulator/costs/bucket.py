@@ -23,6 +23,7 @@ class BucketCost:
         encode_time: Seconds of compute before the last transfer.
         comm_time: Seconds of the last transfer.
         decode_time: Seconds from its end until the result is ready.
+        latency: In an elastic job, the seconds of travel that those transfers leave out, since all buckets share them.
         reduce_time: The part of the transfers in which a worker adds or merges messages.
         sent: Traffic of each rank.
         residual_bytes: Memory kept between steps.
@@ -32,6 +33,7 @@ class BucketCost:
         scratch_bytes: Peak extra memory during encoding or decoding.
         server_bytes: Peak memory of the rank that serves the exchange, if one does.
         offloaded_bytes: Host memory kept between steps.
+        is_transient: Whether the bucket lives only as long as its gradients.
         is_sequential: Whether encoding waits for the transfers of earlier buckets, so that the link is idle meanwhile.
     """
 
@@ -40,6 +42,7 @@ class BucketCost:
     encode_time: float
     comm_time: float
     decode_time: float
+    latency: float = 0.0
     reduce_time: float = 0.0
     sent: tuple[Traffic, ...]
     residual_bytes: int = 0
@@ -49,6 +52,7 @@ class BucketCost:
     scratch_bytes: int = 0
     server_bytes: int = 0
     offloaded_bytes: int = 0
+    is_transient: bool = False
     is_sequential: bool = False
 
 

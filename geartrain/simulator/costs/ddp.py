@@ -7,9 +7,9 @@ from functools import partial
 
 from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.simulator.compute.models import ComputeTimeFn
+from geartrain.simulator.costs import elastic
 from geartrain.simulator.costs import terms as cost_terms
 from geartrain.simulator.costs.bucket import BucketCost, Shapes
-from geartrain.simulator.costs.commit import with_commits
 from geartrain.simulator.costs.gradient_exchange import BucketCostFn, bucketed_step_cost, delayed_step_cost
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic
@@ -53,7 +53,7 @@ class DDPCostModel(CostModel):
                 bucket_cost = partial(self._offloaded_cost, bucket_cost, placement, bucket_numel)
                 blocking = not strategy.overlap
         if strategy.delay and not (strategy.looks_ahead and placement.num_workers == 1):
-            cost = delayed_step_cost(
+            return delayed_step_cost(
                 workload,
                 placement,
                 batch,
@@ -65,8 +65,7 @@ class DDPCostModel(CostModel):
                 looks_ahead=strategy.looks_ahead,
                 bucket_numel=bucket_numel,
             )
-            return with_commits(cost, placement)
-        cost = bucketed_step_cost(
+        return bucketed_step_cost(
             workload,
             placement,
             batch,
@@ -79,7 +78,6 @@ class DDPCostModel(CostModel):
             optimizer_fraction=optimizer_fraction,
             bucket_numel=bucket_numel,
         )
-        return with_commits(cost, placement)
 
     def _offloaded_cost(
         self,
@@ -114,13 +112,19 @@ class DDPCostModel(CostModel):
         """Return the cost of a bucket that is only all-reduced. Nothing has to run for it, so it needs no PyTorch."""
         numel = sum(math.prod(shape) for shape in shapes)
         algorithm = self.strategy.all_reduce_algorithm or "native"  # a single worker sends nothing with any exchange
-        if algorithm == "native":
+        latency = 0.0
+        if algorithm == "native" and elastic.is_elastic(placement):
+            collective = elastic.collective_cost(placement, "all_reduce", numel * workload.element_size)
+            seconds = collective.seconds
+            latency = collective.latency
+            sent = collective.sent
+        elif algorithm == "native":
             seconds, sent = cost_terms.backend_all_reduce_cost(placement, numel, workload)
         else:
             seconds, sent = cost_terms.p2p_collective_cost(
                 placement, "all_reduce", algorithm, numel, workload, compute_model
             )
-        return BucketCost(encode_time=0.0, comm_time=seconds, decode_time=0.0, sent=sent)
+        return BucketCost(encode_time=0.0, comm_time=seconds, decode_time=0.0, latency=latency, sent=sent)
 
     def _reduction_cost(
         self,

@@ -24,7 +24,13 @@ from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE, ComputeModel, ComputeTimeFn
 from geartrain.simulator.costs.bucket import BucketCost, PushCost, Shapes, has_dedicated_server, make_time_estimator
-from geartrain.simulator.costs.transfers import TransferCost, server_profile, serving_rank, transfer_cost
+from geartrain.simulator.costs.transfers import (
+    TransferCost,
+    elastic_collective,
+    server_profile,
+    serving_rank,
+    transfer_cost,
+)
 from geartrain.simulator.step_cost import Traffic, sum_traffic_by_rank
 from geartrain.strategies.servers.push_codec import PushDecoder, PushEncoder
 
@@ -104,6 +110,7 @@ def reduction_cost(
         encode_time=compute_times[-1],
         comm_time=comm_times[-1],
         decode_time=decode_time,
+        latency=sum(_shared_latency(transfers, placement) for transfers in profile.transfers),
         reduce_time=reduce_time,
         sent=sum_traffic_by_rank([traffic for _, traffic in costs]),
         residual_bytes=profile.state_bytes,
@@ -121,6 +128,11 @@ def _part_key(part: object) -> tuple[Any, str]:
 def _phase_cost(transfers: Sequence[Transfer], placement: Placement, estimate_time: ComputeTimeFn) -> TransferCost:
     costs = [transfer_cost(transfer, placement, estimate_time) for transfer in transfers]
     return sum(seconds for seconds, _ in costs), sum_traffic_by_rank([traffic for _, traffic in costs])
+
+
+def _shared_latency(transfers: Sequence[Transfer], placement: Placement) -> float:
+    collectives = [elastic_collective(transfer, placement) for transfer in transfers]
+    return max((collective.latency for collective in collectives if collective is not None), default=0.0)
 
 
 @dataclass

@@ -24,6 +24,7 @@ from geartrain.simulator.costs.bucket import (
     with_offloaded_memory,
     with_server_memory,
 )
+from geartrain.simulator.costs.elastic import commit_seconds, exchange_latency
 from geartrain.simulator.memory import GradientStorage
 from geartrain.simulator.step_cost import Cost, sum_traffic
 from geartrain.simulator.workload.spec import Workload
@@ -218,7 +219,7 @@ def delayed_step_cost(
     if placement.num_workers > 1 and not includes_weighting:
         weighting = cost_terms.memory_bound_op_time(placement, 2, len(buckets), workload, compute_model)
     codec = 0.0
-    transfer = 0.0
+    transfer = exchange_latency(placement, (bucket.latency for bucket in buckets)) + commit_seconds(placement)
     for bucket in buckets:
         codec += bucket.decode_time
         transfer += bucket.comm_time
@@ -334,11 +335,14 @@ def _step_cost(
     times: ExchangeTimes,
     memory: dict[str, int],
 ) -> Cost:
-    update = compute.update_after(times.exposed + times.codec, times.codec_host)
+    latency = exchange_latency(placement, (bucket.latency for bucket in buckets))
+    commit = commit_seconds(placement)
+    update = compute.update_after(times.exposed + times.codec + latency + commit, times.codec_host)
     cost = Cost(
         compute=accumulation_time + compute.forward_backward + update,
         codec=times.codec,
-        exposed_communication=times.exposed,
+        exposed_communication=times.exposed + latency,
+        wait=commit,
         hidden_communication=times.comm - times.exposed,
         sent=sum_traffic((bucket.sent for bucket in buckets), placement.num_ranks),
         memory=memory,
@@ -377,7 +381,7 @@ def _estimate_memory(
     backward_scratch_bytes = 0
     if overlap and len(buckets) > 1:  # A single bucket is not ready before backward ends.
         backward_scratch_bytes = scratch_bytes
-    if any(bucket.is_sequential for bucket in buckets):  # Such buckets live only as long as their gradients.
+    if any(bucket.is_transient for bucket in buckets):
         storage: GradientStorage = "kept" if accumulates else "fresh"
         added_bytes = 0
     else:

@@ -26,7 +26,7 @@ from geartrain.simulator.costs.bucket import (
     with_offloaded_memory,
     with_server_memory,
 )
-from geartrain.simulator.costs.commit import with_commits
+from geartrain.simulator.costs.elastic import commit_seconds, exchange_latency
 from geartrain.simulator.costs.exchange import DTYPES, reduction_cost
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.costs.muon import workload_with_muon
@@ -225,6 +225,7 @@ def mean_step_cost(
         round_transfer = 0.0
         round_codec = 0.0
         round_bytes = 0
+        latencies = []
         for shapes, dtype in profile.buckets:
             bucket = _flat_tensor_cost(options, shapes, dtype, profile.bucket_numel, placement, compute_model)
             round_transfer += bucket.scale_comm_time + bucket.comm_time
@@ -234,6 +235,8 @@ def mean_step_cost(
             offloaded_residual_bytes += bucket.offloaded_bytes
             server_bytes = max(server_bytes, bucket.server_bytes)
             traffic.append(bucket.sent)
+            latencies.append(bucket.latency)
+        round_transfer += exchange_latency(placement, latencies)
         round_exposed = max(0.0, round_transfer - delay * step)
         round_arithmetic = estimate_time(profile.op_costs) + host_op_time(profile.host_ops, placement)
         # In a launch-bound step, the host may need longer to launch these kernels than the device to run them.
@@ -271,6 +274,7 @@ def mean_step_cost(
         compute=step + arithmetic / period,
         codec=codec / period,
         exposed_communication=exposed / period,
+        wait=len(rounds) * commit_seconds(placement) / period,
         hidden_communication=(transfer - exposed) / period,
         sent=tuple(rank_traffic.amortized(period) for rank_traffic in sent),
         memory=memory,
@@ -279,7 +283,6 @@ def mean_step_cost(
     step_cost = with_offloaded_memory(
         step_cost, placement, averaging=offloaded_bytes, residual=offloaded_residual_bytes
     )
-    step_cost = with_commits(step_cost, placement, len(rounds) / period)
     return with_server_memory(step_cost, placement, server_bytes)
 
 

@@ -15,6 +15,7 @@ from geartrain.common.op_cost import OpCost, host_device_copy_cost
 from geartrain.simulator.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.bucket import BucketCost, Shapes, has_device_memory, host_op_time
+from geartrain.simulator.costs.elastic import is_elastic
 from geartrain.simulator.step_cost import sum_traffic
 
 
@@ -34,6 +35,7 @@ def offloaded_reduction_cost(
     """
     codec_time = 0.0
     comm_time = 0.0
+    latency = 0.0
     copied_bytes = 0
     blocking_bytes = 0
     offloaded_bytes = 0
@@ -54,6 +56,7 @@ def offloaded_reduction_cost(
         kernel_time = (bucket.scale_time or 0.0) + bucket.encode_time + bucket.reduce_time + bucket.decode_time
         codec_time += count * kernel_time
         comm_time += count * (bucket.scale_comm_time + bucket.comm_time - bucket.reduce_time)
+        latency = max(latency, bucket.latency)
         copied_bytes += count * 2 * (loaded_bytes - momentum_bytes)
         blocking_bytes += count * 2 * momentum_bytes
         offloaded_bytes += count * history_bytes
@@ -65,13 +68,15 @@ def offloaded_reduction_cost(
         encode_time=codec_time + host_op_time([host_device_copy_cost(blocking_bytes)], placement),
         comm_time=comm_time + host_op_time([host_device_copy_cost(copied_bytes)], placement),
         decode_time=0.0,
+        latency=latency,
         sent=sum_traffic(traffic, placement.num_ranks),
         residual_bytes=resident_bytes,
         codec_state_bytes=resident_bytes,
         scratch_bytes=scratch_bytes,
         server_bytes=server_bytes,
         offloaded_bytes=offloaded_bytes,
-        is_sequential=True,
+        is_transient=True,
+        is_sequential=not is_elastic(placement),
     )
 
 

@@ -17,6 +17,7 @@ from geartrain.core.model.analysis.allocations import AllocationTracker
 from geartrain.simulator.capture.op_cost import record_op_costs
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeTimeFn
+from geartrain.simulator.costs import elastic
 from geartrain.simulator.network import p2p_collectives
 from geartrain.simulator.network.transfer_times import native_collective_cost, transfer_time
 from geartrain.simulator.step_cost import Traffic, sum_traffic_by_rank
@@ -31,6 +32,9 @@ def transfer_cost(transfer: Transfer, placement: Placement, estimate_time: Compu
     Raises:
         StrategyError: If there is no cost model for this type of transfer.
     """
+    collective = elastic_collective(transfer, placement)
+    if collective is not None:
+        return collective.seconds, collective.sent
     match transfer:
         case Sum():
             return _sum_cost(transfer, placement, estimate_time)
@@ -45,6 +49,22 @@ def transfer_cost(transfer: Transfer, placement: Placement, estimate_time: Compu
         case RoundTrip():
             return _round_trip_cost(transfer, placement, estimate_time)
     raise StrategyError(f"the transfer {type(transfer).__name__} has no cost model; add one to {__name__}")
+
+
+def elastic_collective(transfer: Transfer, placement: Placement) -> elastic.CollectiveCost | None:
+    """Return the cost of `transfer` if it is one collective of an elastic job's group, and otherwise None."""
+    if not elastic.is_elastic(placement):
+        return None
+    match transfer:
+        case Sum() if transfer.algorithm != NATIVE_ALGORITHM_NAME:
+            return None
+        case Sum() | Max():
+            return elastic.collective_cost(placement, "all_reduce", transfer.tensor.nbytes)
+        case Gather():
+            return elastic.collective_cost(placement, "all_gather", transfer.local.nbytes)
+        case Transpose():
+            return elastic.collective_cost(placement, "all_to_all", transfer.rows.nbytes)
+    return None
 
 
 def _sum_cost(transfer: Sum, placement: Placement, estimate_time: ComputeTimeFn) -> TransferCost:

@@ -1,0 +1,169 @@
+"""A training script with a model of a real size, whose forward and backward passes sleep, as a host does for its GPU.
+
+The gradients, the optimizer and all traffic are real. Each node is a forked process with its own link to a router.
+"""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import multiprocessing
+import os
+import tempfile
+import time
+from collections.abc import Iterable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+from multiprocessing.connection import wait
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import geartrain as gt
+from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
+from benchmarks.faults.nodes import preload_modules
+
+BATCH = 96
+NUM_LAYERS = 48
+ALONE = "alone"
+TORCH_DDP = "torch"
+
+_COLUMNS = 256
+_TIMEOUT_SECONDS = 600
+
+
+@dataclass(frozen=True, kw_only=True)
+class SleepingJob:
+    """One run.
+
+    Attributes:
+        method: A strategy, `ALONE` for a plain loop, or `TORCH_DDP` for PyTorch's DDP on direct links.
+        millions: The number of trained parameters.
+        seconds: How long forward and backward take for the whole batch.
+        mbit: The bandwidth of each node's link in each direction, or None for no limit.
+        round_trip: Seconds from one node to another and back.
+    """
+
+    method: str
+    millions: float
+    seconds: float
+    steps: int
+    num_nodes: int = 1
+    mbit: float | None = None
+    round_trip: float = 0.0
+
+
+class _SleepingLayer(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, inputs: Tensor, weight: Tensor, noise: Tensor, seconds: float) -> Tensor:
+        ctx.shape = weight.shape
+        ctx.noise = noise
+        ctx.seconds = seconds
+        time.sleep(seconds / 3)
+        return inputs.clone()
+
+    @staticmethod
+    def backward(ctx: Any, output_gradient: Tensor) -> tuple[Tensor, Tensor, None, None]:
+        deadline = time.monotonic() + ctx.seconds * 2 / 3
+        numel = ctx.shape.numel()
+        offset = time.monotonic_ns() % numel
+        gradient = ctx.noise[offset : offset + numel].view(ctx.shape).clone()
+        time.sleep(max(0.0, deadline - time.monotonic()))
+        return output_gradient, gradient, None, None
+
+
+class SleepingModel(nn.Module):
+    """Equal matrices with random gradients. Its time is proportional to the number of samples."""
+
+    def __init__(self, millions: float, seconds: float) -> None:
+        super().__init__()
+        rows = round(millions * 1e6 / NUM_LAYERS / _COLUMNS)
+        self.weights = nn.ParameterList(torch.ones(rows, _COLUMNS) for _ in range(NUM_LAYERS))
+        self._noise = torch.randn(2 * rows * _COLUMNS)
+        self._seconds_per_sample_and_layer = seconds / BATCH / NUM_LAYERS
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        for weight in self.weights:
+            inputs = _SleepingLayer.apply(inputs, weight, self._noise, self._seconds_per_sample_and_layer * len(inputs))
+        return inputs.mean()
+
+
+def create_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), fused=True)
+
+
+def _take_steps(model: nn.Module, optimizer: torch.optim.Optimizer, batch_sizes: Iterable[int]) -> list[float]:
+    """Return the time at which each step has ended."""
+    ends = []
+    for batch_size in batch_sizes:
+        optimizer.zero_grad()
+        model(torch.ones(batch_size, 1)).backward()
+        optimizer.step()
+        ends.append(time.monotonic())
+    return ends
+
+
+def _train(job: SleepingJob, rank: int, meeting_point: str) -> list[float]:
+    """Return the seconds of each step. The first includes the start of the job."""
+    torch.manual_seed(0)
+    model: nn.Module = SleepingModel(job.millions, job.seconds)
+    optimizer = create_optimizer(model)
+    start = time.monotonic()
+    if job.method == ALONE:
+        ends = _take_steps(model, optimizer, [BATCH] * job.steps)
+    elif job.method == TORCH_DDP:
+        os.environ["GLOO_SOCKET_IFNAME"] = "wan"
+        dist.init_process_group("gloo", init_method=f"file://{meeting_point}", rank=rank, world_size=job.num_nodes)
+        model = DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
+        ends = _take_steps(model, optimizer, [BATCH // job.num_nodes] * job.steps)
+        dist.barrier()
+    else:
+        ctx = gt.init(join=meeting_point, main=rank == 0)
+        with gt.attach(model, optimizer, strategy=job.method, ctx=ctx) as attached:
+            shares = (len(attached.share) for _ in attached.steps(job.steps, batch_size=BATCH))
+            ends = _take_steps(model, optimizer, shares)
+    return [end - begin for begin, end in pairwise([start, *ends])]
+
+
+def run(job: SleepingJob) -> list[float]:
+    """Return the seconds of each step on the first node. An elastic job starts once all its nodes are there.
+
+    Raises:
+        RuntimeError: If a node fails before the first one has finished.
+    """
+    importlib.import_module("geartrain.elastic.node")  # once, instead of in each node
+    preload_modules()
+    context = multiprocessing.get_context("fork")
+    reader, writer = context.Pipe(duplex=False)
+    with ExitStack() as stack:
+        wan = stack.enter_context(Wan())
+        for rank in range(job.num_nodes):
+            wan.add(f"node-{rank}", delay=job.round_trip / 4, mbit=job.mbit)
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        meeting_point = f"{folder}/store"
+        if job.method not in (ALONE, TORCH_DDP):
+            start_server = partial(gt.serve, f"{ROUTER_ADDRESS}:0", folder, min_nodes=job.num_nodes)
+            meeting_point = str(stack.enter_context(wan.call(ROUTER, start_server)).invite_path)
+
+        def run_node(rank: int) -> None:
+            wan.enter(f"node-{rank}")
+            logging.getLogger("geartrain").setLevel(logging.INFO if rank == 0 else logging.ERROR)
+            seconds = _train(job, rank, meeting_point)
+            if rank == 0:
+                writer.send(seconds)
+
+        processes = [context.Process(target=run_node, args=(rank,)) for rank in range(job.num_nodes)]
+        for process in processes:
+            process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        while not wait([reader], timeout=0.2):
+            if any(process.exitcode for process in processes) or time.monotonic() > deadline:
+                raise RuntimeError(f"{job} has failed or timed out")
+        return reader.recv()
