@@ -1,93 +1,86 @@
-"""The time of a `ddp` step of a tiny model in an elastic job, where the round's latency is all that counts.
-
-Each node is a forked process that calls `gt.train`. All of them reach the server over one delayed link.
-"""
+"""The time of a round of an elastic job, against its predictions. The steps do not sleep, so the round is what counts."""
 
 from __future__ import annotations
 
-import importlib
-import logging
-import multiprocessing
 import statistics
-import tempfile
-import time
-from contextlib import ExitStack
-from functools import partial
-from itertools import pairwise
 
 import torch
-from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
-from benchmarks.faults.nodes import preload_modules
+from benchmarks.speed.sleeping_job import BATCH, SleepingJob, SleepingModel, create_optimizer, run
+from geartrain.elastic import round_cost
+from geartrain.simulator.cluster import Cluster
 
-NODE_COUNTS = (2, 4, 8, 16, 32)
-ROUND_TRIP_SECONDS = 0.08
-WARM_UP_STEPS = 4
-TIMEOUT_SECONDS = 120
+INT4 = "ddp:codec=int4"
+WARM_UP_STEPS = 3
+
+_GOODPUT = 0.95  # of a link's bandwidth, besides the headers of Ethernet, IP and TCP
 
 
-def _train(invite: str, steps: int, is_main: bool) -> tuple[float, float]:
-    """Return the median seconds of a step on this node, and the mean CPU seconds."""
-    times = []
-    cpu_times = []
-
-    def after_step(model: nn.Module, step: int) -> None:
-        times.append(time.monotonic())
-        cpu_times.append(time.process_time())
-
-    inputs = torch.randn(1024, 32, generator=torch.Generator().manual_seed(0))
-    task = gt.Task(
-        model=lambda: nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 32)),
-        train_data=TensorDataset(inputs, inputs.flip(1)),
-        loss=lambda model, batch: nn.functional.mse_loss(model(batch[0]), batch[1]),
-        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
-        after_step=after_step,
+def _job(method: str, millions: float, num_nodes: int, round_trip: float) -> SleepingJob:
+    return SleepingJob(
+        method=method, millions=millions, seconds=0, steps=7, num_nodes=num_nodes, mbit=100, round_trip=round_trip
     )
-    gt.train(task, strategy="ddp", workers=1, batch=256, steps=WARM_UP_STEPS + steps, join=invite, main=is_main)
-    durations = [end - start for start, end in pairwise(times[-steps - 1 :])]
-    return statistics.median(durations), (cpu_times[-1] - cpu_times[-steps - 1]) / steps
 
 
-def _measure(num_nodes: int, steps: int) -> tuple[float, float]:
-    """Return the seconds of a step, and the CPU seconds that it takes on one node."""
-    context = multiprocessing.get_context("fork")
-    results = context.Queue()
-    with ExitStack() as stack:
-        wan = stack.enter_context(Wan())
-        wan.add("nodes", delay=ROUND_TRIP_SECONDS / 4)
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        start_server = partial(gt.serve, f"{ROUTER_ADDRESS}:0", folder, min_nodes=num_nodes)
-        server = stack.enter_context(wan.call(ROUTER, start_server))
+JOBS = (
+    *(_job("ddp", 0.1, num_nodes, 0.08) for num_nodes in (2, 6, 12)),
+    *(_job(INT4, 4.4, num_nodes, 0.3) for num_nodes in (2, 6, 12)),
+    _job("ddp", 4.4, 2, 0.3),
+    _job("local_sgd:period=1,codec=int4", 4.4, 2, 0.3),
+    _job(INT4, 125, 2, 0.3),
+)
 
-        def run_node(index: int) -> None:
-            wan.enter("nodes")
-            logging.getLogger("geartrain").setLevel(logging.ERROR)
-            results.put(_train(str(server.invite_path), steps, is_main=index == 0))
 
-        for index in range(num_nodes):
-            process = context.Process(target=run_node, args=(index,))
-            process.start()
-            stack.callback(process.join)
-            stack.callback(process.kill)
-        seconds, cpu_seconds = zip(*(results.get(timeout=TIMEOUT_SECONDS) for _ in range(num_nodes)), strict=True)
-    return statistics.median(seconds), statistics.mean(cpu_seconds)
+def _predict_step(job: SleepingJob) -> float:
+    """Return the step time that `predict` gives for CPU nodes."""
+    link = {"bandwidth": f"{job.mbit} Mbit/s", "efficiency": _GOODPUT, "latency": job.round_trip / 2}
+    topology = {"kind": "star", "link": link, "server": {"bandwidth": "100 Gbit/s", "latency": 0.0}}
+    nodes = [{"device": "cpu-core", "count": job.num_nodes}]
+    task = gt.Task(
+        model=lambda: SleepingModel(job.millions, 0),
+        train_data=TensorDataset(torch.ones(BATCH, 1)),
+        loss=lambda model, batch: model(batch[0]),
+        optimizer=create_optimizer,
+    )
+    cluster = Cluster(name="wan", source="this benchmark", nodes=nodes, topology=topology)
+    [prediction] = gt.predict(task=task, strategies=[job.method], cluster=cluster, workers=job.num_nodes, batch=BATCH)
+    return prediction.step_time
+
+
+def _predict_round(job: SleepingJob) -> round_cost.RoundTime:
+    """Return the time of a round as `auto` predicts it in a running job."""
+    num_values = round(job.millions * 1e6)
+    load = round_cost.exact_load(4 * num_values)
+    if "int4" in job.method:
+        load = round_cost.int4_load(num_values, on_cpu=True)
+    network = round_cost.Network(bandwidth=_GOODPUT * job.mbit * 1e6 / 8, round_trip=job.round_trip)
+    return round_cost.predict_round(load, network, job.num_nodes)
 
 
 def step_times(quick: bool) -> Outputs:
-    importlib.import_module("geartrain.elastic.node")  # once, instead of in each node
-    preload_modules()
-    yield Header("nodes", "step, ms", "in round trips", "target", "CPU time per node and step, ms")
-    for num_nodes in NODE_COUNTS[:1] if quick else NODE_COUNTS:
-        seconds, cpu_seconds = _measure(num_nodes, 3 if quick else 15)
-        target = 5 if num_nodes == 8 else ""
+    yield Header(
+        "strategy",
+        "parameters",
+        "nodes",
+        "round trip, ms",
+        "step, s",
+        "round trips besides the transfer",
+        "error of `predict`",
+        "error of `auto`",
+    )
+    for job in JOBS[:1] if quick else JOBS:
+        seconds = statistics.median(run(job)[WARM_UP_STEPS:])
+        predicted = _predict_round(job)
         yield (
-            num_nodes,
-            f"{seconds * 1e3:.0f}",
-            f"{seconds / ROUND_TRIP_SECONDS:.1f}",
-            target,
-            f"{cpu_seconds * 1e3:.0f}",
+            f"`{job.method}`",
+            f"{job.millions:g}M",
+            job.num_nodes,
+            f"{job.round_trip * 1e3:.0f}",
+            f"{seconds:.2f}",
+            f"{(seconds - predicted.transfer) / job.round_trip:.1f}",
+            f"{_predict_step(job) / seconds - 1:+.0%}",
+            f"{predicted.total / seconds - 1:+.0%}",
         )
