@@ -1,4 +1,4 @@
-"""The time of a round of an elastic job, against its predictions. The steps do not sleep, so the round is what counts."""
+"""The time of a round of an elastic job, against its predictions. The steps of these jobs do not sleep."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
+from benchmarks.common.tasks import CORE
 from benchmarks.speed.sleeping_job import BATCH, SleepingJob, SleepingModel, create_optimizer, run
 from geartrain.elastic import round_cost
 from geartrain.simulator.cluster import Cluster
@@ -36,9 +37,9 @@ JOBS = (
 
 def _predict_step(job: SleepingJob) -> float:
     """Return the step time that `predict` gives for CPU nodes."""
-    link = {"bandwidth": f"{job.mbit} Mbit/s", "efficiency": _GOODPUT, "latency": job.round_trip / 2}
+    link = {"bandwidth": f"{job.mbit} Mbit/s", "mtu": 1500, "latency": job.round_trip / 2}
     topology = {"kind": "star", "link": link, "server": {"bandwidth": "100 Gbit/s", "latency": 0.0}}
-    nodes = [{"device": "cpu-core", "count": job.num_nodes}]
+    nodes = [{"device": CORE, "count": job.num_nodes}]
     task = gt.Task(
         model=lambda: SleepingModel(job.millions, 0),
         train_data=TensorDataset(torch.ones(BATCH, 1)),

@@ -21,7 +21,8 @@ def offload_bucket_numel(num_parameters: int) -> int | None:
     """Return the largest number of values in a bucket, or None if the model is too small to gain from offloading."""
     if num_parameters <= MAX_RESIDENT_NUMEL:
         return None
-    return min(math.ceil(num_parameters / _BUCKETS_PER_MODEL), _MAX_BUCKET_NUMEL)
+    smallest = MAX_RESIDENT_NUMEL // 4  # Smaller buckets would save little memory, and each costs a message per peer.
+    return min(max(math.ceil(num_parameters / _BUCKETS_PER_MODEL), smallest), _MAX_BUCKET_NUMEL)
 
 
 def split_into_buckets(shapes: Sequence[Shape], bucket_numel: int) -> list[tuple[Shape, ...]]:

@@ -16,6 +16,8 @@ import math
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from geartrain.comm.offload_plan import offload_bucket_numel
+from geartrain.core.gradients.bucket_plan import DEFAULT_BUCKET_SIZE
 from geartrain.elastic.chunks import MAX_BYTES_IN_FLIGHT
 
 Route = Literal["all_reduce", "all_to_all", "all_gather"]
@@ -23,16 +25,15 @@ Route = Literal["all_reduce", "all_to_all", "all_gather"]
 MAX_REDUNDANT_BYTES = 2**15
 """What an all-reduce may send in addition, to save its second phase."""
 
-# CPU seconds on one core of an AMD EPYC server.
+# CPU seconds, measured on one core of an AMD EPYC server with the jobs of the benchmark `elastic-rounds`.
 _SECONDS_PER_ROUND = 5e-3
 _SECONDS_PER_MEMBER = 1e-3  # for its weight, its report and its part of the record
-_SECONDS_PER_MESSAGE = 2e-4  # to send one and receive one
-_SECONDS_PER_BYTE = 4e-9  # likewise, including TLS
+_SECONDS_PER_MESSAGE = 3.5e-4  # to send one and receive one
+_SECONDS_PER_BYTE = 8e-9  # likewise, including TLS
 _INT4_ENCODE_SECONDS = 3e-9  # per value
-_INT4_DECODE_SECONDS = 1.5e-9
+_INT4_DECODE_SECONDS = 2e-9
 
 _INT4_BYTES_PER_VALUE = 0.5 + 2 / 64
-_TYPICAL_BUCKETS = 14
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,16 +88,13 @@ class RoundTime:
 
 def exact_load(nbytes: int) -> RoundLoad:
     """Return the load of `ddp` with `nbytes` of gradients."""
-    return RoundLoad(route="all_reduce", payload_bytes=nbytes, num_buckets=math.ceil(nbytes / (25 * 2**20)))
+    return RoundLoad(route="all_reduce", payload_bytes=nbytes, num_buckets=math.ceil(nbytes / DEFAULT_BUCKET_SIZE))
 
 
 def int4_load(num_values: int, *, on_cpu: bool) -> RoundLoad:
     """Return the load of `ddp:codec=int4`. On a GPU, the codec's time is negligible beside that of the transport."""
-    load = RoundLoad(
-        route="all_to_all",
-        payload_bytes=num_values * _INT4_BYTES_PER_VALUE,
-        num_buckets=_TYPICAL_BUCKETS if num_values > 2**22 else 1,
-    )
+    num_buckets = math.ceil(num_values / (offload_bucket_numel(num_values) or num_values))
+    load = RoundLoad(route="all_to_all", payload_bytes=num_values * _INT4_BYTES_PER_VALUE, num_buckets=num_buckets)
     if not on_cpu:
         return load
     return replace(

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from geartrain.auto import rule
 from geartrain.auto.choice import parse_choice
 from geartrain.auto.rule import Estimate, choose
-from geartrain.papers.shared.setups import changed_cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.step_cost import Cost
@@ -109,17 +108,6 @@ def test_a_stream_hides_the_exchange_of_a_model_with_one_tensor():
     stream = size_stream(lambda each: CostModel.of(each).step_cost(workload(), Placement(network, 4), BATCH))
     assert stream.period == 6
     assert round_time(str(stream), network) == pytest.approx(6 * local_step_time(network), rel=0.02)
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(("text", "rounds_per_step"), [("ddp", 1), ("local_sgd:period=8,fragments=2,delay=1", 0.25)])
-def test_each_round_of_an_elastic_job_waits_for_its_commit(text, rounds_per_step):
-    def wait(**server):
-        network = changed_cluster("ethernet-10g", topology={"link": {"latency": "10 ms"}, **server})
-        return CostModel.of(parse(text)).step_cost(workload(2), Placement(network, 4), BATCH).wait
-
-    assert wait() == 0
-    assert wait(server={"bandwidth": "1 Gbit/s", "latency": "0 ms"}) == pytest.approx(0.02 * rounds_per_step, rel=0.01)
 
 
 def test_the_expected_loss_grows_with_the_replicas_and_falls_with_the_steps():

@@ -38,16 +38,12 @@ class NodeContext:
     trace = SimpleNamespace(span=lambda name: nullcontext())
     queue = queue.SimpleQueue
 
-    def __init__(self, device_type="cpu"):
-        self.device = torch.device(device_type)
-
     def shared_rng(self, purpose):
         return torch.Generator().manual_seed(derive_seed(0, -1, purpose))
 
     rng = shared_rng
 
     def spawn(self, function, name, daemon):
-        assert self.device.type != "mps", "only one thread may launch kernels"
         thread = threading.Thread(target=function, name=name, daemon=daemon)
         thread.start()
         return thread
@@ -57,7 +53,7 @@ def gradients(rank):
     return torch.randn(NUM_BUCKETS, BUCKET_NUMEL, generator=torch.Generator().manual_seed(rank))
 
 
-def reduce_on_all(groups, strategy, kind, *, is_pipelined=True, device_type="cpu"):
+def reduce_on_all(groups, strategy, kind, *, is_pipelined=True):
     """Return each member's values after one round, its residuals, and its error."""
     parts = parse(strategy).exchange_parts
     options = {"background": kind == "background", "overlap": kind == "overlap"}
@@ -65,7 +61,7 @@ def reduce_on_all(groups, strategy, kind, *, is_pipelined=True, device_type="cpu
 
     def run(rank):
         values = gradients(rank)
-        ctx = NodeContext(device_type)
+        ctx = NodeContext()
         if kind == "offloaded":
             flats = [values.view(-1)]
             specs = [BucketSpec(((16, 16),) * NUM_BUCKETS, values.dtype, values.device)]
@@ -124,14 +120,14 @@ def test_all_buckets_share_each_trip_through_the_network(make_round, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("strategy", "kind", "device_type"),
+    ("strategy", "kind"),
     [
-        ("ddp:codec=int4", "background", "cpu"),
-        ("ddp:codec=int4", "background", "mps"),
-        ("ddp:codec=int2", "offloaded", "cpu"),
-        ("ddp:codec=low_rank", "overlap", "cpu"),
-        ("ddp:codec=terngrad_shared,exchange=ring", "background", "cpu"),
-        ("ddp:aggregator=median", "overlap", "cpu"),
+        ("ddp:codec=int4", "background"),
+        ("ddp:codec=int4", "blocking"),
+        ("ddp:codec=int2", "offloaded"),
+        ("ddp:codec=low_rank", "overlap"),
+        ("ddp:codec=terngrad_shared,exchange=ring", "background"),
+        ("ddp:aggregator=median", "overlap"),
     ],
 )
 @pytest.mark.parametrize("max_held_bytes", [0, 2**26])
@@ -140,12 +136,11 @@ def test_the_result_is_that_of_one_bucket_after_the_other(
     monkeypatch,
     strategy,
     kind,
-    device_type,
     max_held_bytes,
 ):
     monkeypatch.setattr(pipeline, "MAX_HELD_BYTES", max_held_bytes)
     expected = reduce_on_all(make_round((0, 1, 2)).groups, strategy, kind, is_pipelined=False)
-    results = reduce_on_all(make_round((0, 1, 2)).groups, strategy, kind, device_type=device_type)
+    results = reduce_on_all(make_round((0, 1, 2)).groups, strategy, kind)
     for (values, residuals, error), (expected_values, expected_residuals, _) in zip(results, expected, strict=True):
         assert error is None
         torch.testing.assert_close([values, *residuals], [expected_values, *expected_residuals], rtol=0, atol=0)

@@ -138,7 +138,7 @@ class Reducer:
         needs_task = background and parts.has_two_phases
         if not self._launches_in_start:
             needs_task = background or overlap
-        if ctx.elastic is not None and ctx.device.type == "mps":  # only one thread may launch kernels there
+        if ctx.elastic is not None and any(spec.device.type == "mps" for spec in specs):  # only one thread may use it
             needs_task = False
         self._task: BackgroundCollectives | None = None
         if needs_task and (self._members_can_change or self._server_log is not None):  # both go through the host
