@@ -44,17 +44,19 @@ from geartrain.checkpoint.serialization import (
     TENSOR_FILE,
     RebuiltTensor,
     SharedTensor,
-    copy_state,
+    copy_to_host,
     read_state,
     report_invalid_state,
     write_state,
 )
+from geartrain.checkpoint.staging import stage_state
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.output_files import wrap_write_errors
 from geartrain.common.storage import is_remote, remove_tree
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.optim.hyperparameters import CONFIGURATION_KEY
 from geartrain.core.sync.gatherings import Gathering
+from geartrain.core.task.resident_memory import release_mapped_pages
 
 _STATE_DICT_STRUCTURE_DIR = "structure"
 _READ_GROUP_BYTES = 2**26  # each group parses the metadata again; chosen
@@ -154,9 +156,25 @@ class _ShardPlanner(DefaultSavePlanner):
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         super().__init__()
         self._tensors = tensors
+        self._source: Tensor | None = None
+        self._copy: Tensor | None = None
 
     def resolve_data(self, write_item: WriteItem) -> Tensor:
-        return self._tensors[write_item.index.fqn]
+        self.release_last_tensor()
+        self._source = self._tensors[write_item.index.fqn]
+        if self._source.is_cpu and self._source.untyped_storage().nbytes() == self._source.nbytes:
+            return self._source
+        self._copy = copy_to_host(self._source)
+        return self._copy
+
+    def release_last_tensor(self) -> None:
+        """Free its host memory. The writer asks for one tensor at a time, but keeps all of them until its file ends."""
+        if self._copy is not None:
+            self._copy.untyped_storage().resize_(0)
+        elif self._source is not None:
+            release_mapped_pages(self._source)
+        self._source = None
+        self._copy = None
 
 
 class _ListedShards:
@@ -191,15 +209,12 @@ class DistributedCheckpointWriter:
     Args:
         folder: The checkpoint folder, which all workers can access.
         state: This worker's `Worker.state_dict()`.
-        copy: Copy the state to host memory. Training may then continue while another thread calls the methods.
 
     Attributes:
         checksums: The SHA-256 of each file that this worker has written, by its path within `folder`.
     """
 
-    def __init__(
-        self, folder: Path, rank: int, num_workers: int, state: Mapping[str, Any], *, copy: bool = False
-    ) -> None:
+    def __init__(self, folder: Path, rank: int, num_workers: int, state: Mapping[str, Any]) -> None:
         self._folder = folder
         self._rank = rank
         self._num_workers = num_workers
@@ -211,9 +226,13 @@ class DistributedCheckpointWriter:
         self._replicated: set[str] = set()
         self._shards: dict[str, tuple[tuple[int, ...], str]] = {}  # offsets and digest
         self._state = _map_tensors(state, self._take_shard)
-        if copy:
-            self._state = copy_state(self._state)
-            self._tensors = copy_state(self._tensors)
+
+    def stage(self, folder: Path | None) -> bool:
+        """Copy the state with `stage_state`. If that succeeds, training may continue while another thread writes."""
+        copies = stage_state((self._state, self._tensors), folder)
+        if copies is not None:
+            self._state, self._tensors = copies
+        return copies is not None
 
     def _take_shard(self, key: str, name: str, tensor: Tensor) -> SharedTensor:
         local = _local_shard(tensor)
@@ -237,6 +256,7 @@ class DistributedCheckpointWriter:
             digest = ""
             if key in self._replicated:  # otherwise no other worker has a replica to compare with
                 digest = tensor_checksum(self._tensors[key])
+                release_mapped_pages(self._tensors[key])
             self._shards[key] = (tuple(item.index.offset or ()), digest)
         structure = _model_and_optimizer_entries(self._state)
         write_state(self._staging_folder(self._rank), {"shards": self._shards, "structure": structure})
@@ -260,7 +280,9 @@ class DistributedCheckpointWriter:
                     stored_digests[key] = digest
 
         items = [item for key, item in self._items.items() if key not in stored_digests]
-        self._write_items(self._rank, items, _ShardPlanner(self._tensors), self._paths)
+        planner = _ShardPlanner(self._tensors)
+        self._write_items(self._rank, items, planner, self._paths)
+        planner.release_last_tensor()
 
         def make_placeholder(key: str, name: str, placeholder: SharedTensor) -> SharedTensor:
             has_diverged = key in stored_digests and stored_digests[key] != self._shards[key][1]

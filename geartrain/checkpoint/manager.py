@@ -175,6 +175,7 @@ class CheckpointManager:
         self._strategy = strategy
         self._disks = disks
         self._reserve: Snapshot | None = None
+        self._has_kept_reserve = False
         self._unsaved_log: LogSegment | None = None
         self._health = HealthCheck(lambda: task.build_model(ctx.seed))
         self._worker: Worker | None = None
@@ -393,7 +394,7 @@ class CheckpointManager:
         Args:
             state: Called only once every worker has finished that step.
             read_metrics: Returns the results of the evaluation after that step, if any. Called after `state`.
-            in_reserve: Only keep the copy in memory, for `write_reserve`. See `can_keep_reserve`.
+            in_reserve: Only keep the copy, for `write_reserve`. See `can_keep_reserve`.
 
         Raises:
             NonFiniteLossError: On all workers, if any rank's weights or optimizer state are NaN or infinite.
@@ -419,9 +420,10 @@ class CheckpointManager:
                 worker_state["model"] = self.without_rebuilt_parameters(worker_state["model"])
             problem = self._health.worker_problem(worker_state, self._worker.model)
             checkpoint = checkpoint_path(self._config.folder, steps)
-            shards = DistributedCheckpointWriter(
-                checkpoint, ctx.rank, ctx.num_workers, worker_state, copy=self._background
-            )
+            shards = DistributedCheckpointWriter(checkpoint, ctx.rank, ctx.num_workers, worker_state)
+            # Later reserves come with every exchange, which would wear out a disk.
+            staging_folder = None if in_reserve and self._has_kept_reserve else self._config.folder
+            is_staged = self._background and shards.stage(staging_folder)
             snapshot, problems = self._take_snapshot(
                 steps, rank_state, problem, shards, metrics, loss_exploded=has_exploded(rank_state.get("losses", ()))
             )
@@ -434,9 +436,9 @@ class CheckpointManager:
                     step=steps - 1,
                 )
             if in_reserve:
-                self._reserve = snapshot
-                return
-            if self._background:
+                self._reserve = snapshot if is_staged else None
+                self._has_kept_reserve = True
+            elif is_staged:
                 self._writer.start(snapshot)
             else:
                 self._writer.write(snapshot)

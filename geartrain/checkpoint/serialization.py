@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-import os
+import functools
+import json
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,21 +15,24 @@ from typing import Any
 
 import numpy as np
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import load, load_file, save, save_file
+from safetensors import deserialize
+from safetensors.torch import load, load_file, save
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.input_files import read_bytes
-from geartrain.common.output_files import set_default_permissions, wrap_write_errors
+from geartrain.common.output_files import wrap_write_errors
 from geartrain.common.storage import is_remote, write_file
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
+from geartrain.core.task.resident_memory import release_mapped_pages
 
 STATE_FILE = "state.json"
 TENSOR_FILE = "state.safetensors"
 
 MAX_INDEX_BYTES = 2**30
 """Largest accepted size in bytes of a checkpoint's JSON state or DCP metadata file."""
+
+_CHUNK_BYTES = 2**23
 
 
 @dataclass(frozen=True)
@@ -55,18 +59,63 @@ class RebuiltTensor:
 
 def copy_state(state: Any) -> Any:
     """Return a copy of a state that `write_state` accepts, on the CPU, which further training does not change."""
+    return map_tensors(state, copy_to_host)
+
+
+def copy_to_host(tensor: Tensor) -> Tensor:
+    """Return a copy on the CPU, also of a tensor that is there already."""
+    return tensor.detach().to("cpu", copy=True)
+
+
+def map_tensors(state: Any, convert: Callable[[Tensor], Any]) -> Any:
+    """Return a copy of the containers and arrays in `state`, with each tensor replaced by `convert(tensor)`."""
     if isinstance(state, Tensor):
-        return state.detach().to("cpu", copy=True)
+        return convert(state)
     if isinstance(state, np.ndarray):
         return state.copy()
     if isinstance(state, Mapping):
-        return {key: copy_state(value) for key, value in state.items()}
+        return {key: map_tensors(value, convert) for key, value in state.items()}
     if isinstance(state, deque):
-        return deque(map(copy_state, state), state.maxlen)
+        return deque((map_tensors(item, convert) for item in state), state.maxlen)
     for kind in (list, tuple, set):
         if isinstance(state, kind):
-            return kind(map(copy_state, state))
+            return kind(map_tensors(item, convert) for item in state)
     return state
+
+
+def byte_chunks(tensor: Tensor) -> Iterator[memoryview]:
+    """Yield the bytes of a dense tensor on any device, of which only a few megabytes are in host memory at a time."""
+    flat = tensor.detach().resolve_conj().reshape(-1)
+    if not len(flat):
+        return
+    for chunk in flat.split(_CHUNK_BYTES // tensor.element_size()):
+        # A view of one element may have any stride.
+        on_host = chunk.cpu() if chunk.stride(0) == 1 else chunk.clone(memory_format=torch.contiguous_format).cpu()
+        yield on_host.view(torch.uint8).numpy().data
+        release_mapped_pages(chunk)
+
+
+def _safetensors_chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
+    """Yield the contents of a safetensors file. The library's own writer needs all tensors in host memory at once."""
+    names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # which aligns all of them
+    header = {}
+    offset = 0
+    for name in names:
+        tensor = tensors[name]
+        offsets = [offset, offset + tensor.nbytes]
+        header[name] = {"dtype": _safetensors_dtype(tensor.dtype), "shape": tensor.shape, "data_offsets": offsets}
+        offset += tensor.nbytes
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    yield len(text).to_bytes(8, "little") + text
+    for name in names:
+        yield from byte_chunks(tensors[name])
+
+
+@functools.cache
+def _safetensors_dtype(dtype: torch.dtype) -> str:
+    ((_, entry),) = deserialize(save({"example": torch.zeros(1, dtype=dtype, device="cpu")}))
+    return str(entry["dtype"])
 
 
 def write_state(folder: Path, state: Mapping[str, Any]) -> None:
@@ -77,24 +126,14 @@ def write_state(folder: Path, state: Mapping[str, Any]) -> None:
         OutputError: If the files cannot be written.
     """
     tensors: dict[str, Tensor] = {}
-    storages: set[int] = set()
-    text = dump_tagged_json(state, lambda value: _encode_object(value, tensors, storages))
+    text = dump_tagged_json(state, lambda value: _encode_object(value, tensors))
     with wrap_write_errors(folder / STATE_FILE):
         write_file(folder / STATE_FILE, text)
     with wrap_write_errors(folder / TENSOR_FILE):
-        if is_remote(folder):
-            write_file(folder / TENSOR_FILE, save(tensors))
-            return
-        try:
-            save_file(tensors, folder / TENSOR_FILE)
-        except SafetensorError as error:
-            raise OSError(str(error)) from error
-        set_default_permissions(folder / TENSOR_FILE)
-        with (folder / TENSOR_FILE).open("r+b") as file:
-            os.fsync(file.fileno())
+        write_file(folder / TENSOR_FILE, _safetensors_chunks(tensors))
 
 
-def _encode_object(value: Any, tensors: dict[str, Tensor], storages: set[int]) -> dict[str, Any]:
+def _encode_object(value: Any, tensors: dict[str, Tensor]) -> dict[str, Any]:
     if isinstance(value, SharedTensor):
         return {"$shared": value.local}
     if isinstance(value, RebuiltTensor):
@@ -103,12 +142,7 @@ def _encode_object(value: Any, tensors: dict[str, Tensor], storages: set[int]) -
         return {"$sparse": [value.to_dense(), value.sparse_dim()]}
     if isinstance(value, Tensor):
         name = str(len(tensors))
-        tensor = value.detach().cpu().contiguous().resolve_conj()
-        storage = tensor.untyped_storage()
-        # safetensors rejects views and tensors that share memory.
-        is_shared = storage.data_ptr() in storages or storage.nbytes() != tensor.nbytes
-        tensors[name] = tensor.clone() if is_shared else tensor
-        storages.add(storage.data_ptr())
+        tensors[name] = value
         return {"$tensor": name}
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
         return {"$array": torch.from_numpy(np.array(value))}
@@ -148,9 +182,8 @@ def _decode_objects(text: bytes, tensors: Mapping[str, Tensor]) -> Any:
 def encode_state(state: Mapping[str, Any]) -> list[str]:
     """Return a small state that `write_state` accepts as compressed text, which fits into a coordination message."""
     tensors: dict[str, Tensor] = {}
-    storages: set[int] = set()
-    text = dump_tagged_json(state, lambda value: _encode_object(value, tensors, storages))
-    return [base64.b85encode(zlib.compress(part)).decode() for part in (text, save(tensors))]
+    text = dump_tagged_json(state, lambda value: _encode_object(value, tensors))
+    return [base64.b85encode(zlib.compress(part)).decode() for part in (text, b"".join(_safetensors_chunks(tensors)))]
 
 
 def decode_state(parts: Sequence[str]) -> dict[str, Any]:

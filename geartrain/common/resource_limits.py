@@ -40,15 +40,16 @@ def check_int_range(label: str | Option, value: int, minimum: int = 1, maximum: 
     raise ConfigurationError("{}: give an integer from {:,} to {:,}", given, minimum, maximum)
 
 
-def check_memory(required_bytes: float, label: str, advice: str) -> None:
+def check_memory(required_bytes: float, label: str, advice: str, *, may_swap: bool = False) -> None:
     """Raise `ConfigurationError` if less than `required_bytes` of host memory is free.
 
     Args:
         required_bytes: A lower bound on the memory needed.
         label: The consumer of the memory, e.g. "2 copies of the model".
         advice: A remedy to append to the message.
+        may_swap: Whether swap space counts as free.
     """
-    free = available_memory_bytes()
+    free = memory_capacity_bytes() if may_swap else available_memory_bytes()
     if free is not None and required_bytes > free:
         raise ConfigurationError(
             f"{label} need at least {format_memory(required_bytes)} of memory, "
@@ -101,6 +102,19 @@ def available_memory_bytes() -> int | None:
     return min(_memory_limits(), default=None)
 
 
+def memory_capacity_bytes() -> int | None:
+    """Return the most bytes that this process could still allocate, even by swapping, or None if that is unknown."""
+    available = available_memory_bytes()
+    if available is None:
+        return None
+    import psutil
+
+    if not IS_LINUX:  # other systems make room by compressing memory, and by adding swap files
+        return int(psutil.virtual_memory().total + psutil.swap_memory().total)
+    swap_limits = [_read_kernel_limit_file(folder / "memory.swap.max") for folder in _cgroup_folders("memory")]
+    return available + min([int(psutil.swap_memory().free), *(limit for limit in swap_limits if limit is not None)])
+
+
 def _memory_limits() -> Iterator[int]:
     if memory := host_memory():
         yield memory[1]
@@ -135,7 +149,7 @@ def _cgroup_folders(controller: str) -> Iterator[Path]:
 def _reclaimable_cache_bytes(folder: Path) -> int:
     """Return the bytes of a cgroup's page cache that the kernel can reclaim."""
     counts = dict(line.split(" ", 1) for line in _read_lines(folder / "memory.stat") if " " in line)
-    return int(counts.get("inactive_file", 0))
+    return int(counts.get("inactive_file", 0)) + int(counts.get("active_file", 0))
 
 
 def _read_kernel_limit_file(*paths: Path) -> int | None:

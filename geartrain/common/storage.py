@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
@@ -122,11 +122,12 @@ def make_directories(path: Path) -> None:
     path.mkdir(parents=True, exist_ok=True)
 
 
-def write_file(path: Path, content: bytes) -> None:
+def write_file(path: Path, content: bytes | Iterable[bytes | memoryview]) -> None:
     """Write a file in place, creating its folder, and return once it would survive a power failure."""
     make_directories(path.parent)
     with path.open("wb") as file:
-        file.write(content)
+        for chunk in [content] if isinstance(content, bytes) else content:
+            file.write(chunk)
         if not is_remote(path):
             file.flush()
             os.fsync(file.fileno())

@@ -206,7 +206,8 @@ def test_placeholder_of_a_frozen_parameter_is_hidden_from_pytorch(tmp_path):
 
 def test_copied_state_is_written_as_it_was(tmp_path):
     state = stage((1, "a"))
-    writer = DistributedCheckpointWriter(tmp_path, 0, 1, state, copy=True)
+    writer = DistributedCheckpointWriter(tmp_path, 0, 1, state)
+    assert writer.stage(tmp_path)
     state["model"]["a"].zero_()
     state["hooks"].add_(1)
     assert load_placeholder_tensors(tmp_path, *finish_checkpoint([writer]), {}) == stage((1, "a"))

@@ -5,7 +5,7 @@ from collections import deque
 import numpy as np
 import pytest
 import torch
-from safetensors import SafetensorError
+from safetensors.torch import load_file
 
 from geartrain.checkpoint import serialization
 from geartrain.checkpoint.serialization import (
@@ -16,7 +16,7 @@ from geartrain.checkpoint.serialization import (
     report_invalid_state,
     write_state,
 )
-from geartrain.common.errors import ConfigurationError, OutputError, TaskError
+from geartrain.common.errors import ConfigurationError, TaskError
 
 
 def test_copy_does_not_change_with_the_state():
@@ -63,13 +63,15 @@ def test_array_of_text_is_rejected(tmp_path):
         write_state(tmp_path, {"names": np.array(["a"])})
 
 
-def test_failure_of_safetensors_is_an_output_error(tmp_path, monkeypatch):
-    def fail(*arguments):
-        raise SafetensorError("the disk is full")
-
-    monkeypatch.setattr(serialization, "save_file", fail)
-    with pytest.raises(OutputError):
-        write_state(tmp_path, {})
+def test_safetensors_reads_tensors_of_every_layout_and_type(tmp_path, monkeypatch):
+    monkeypatch.setattr(serialization, "_CHUNK_BYTES", 16)
+    matrix = torch.arange(35.0).view(5, 7)
+    tensors = [matrix, matrix.T, matrix[2, 3], matrix[1:2, 4], matrix[:, 1], matrix[:0], matrix[0, 0].expand(9)]
+    tensors += [matrix.to(dtype) for dtype in (torch.bool, torch.uint8, torch.bfloat16, torch.int64)]
+    tensors.append(torch.complex(matrix, matrix).conj())
+    write_state(tmp_path, {"tensors": tensors})
+    saved = load_file(tmp_path / "state.safetensors")
+    torch.testing.assert_close([saved[str(index)] for index in range(len(tensors))], tensors, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,8 @@ _PRELOADED_MODULES = (
     "torch.distributed.checkpoint",
 )
 
+_NODE_VARIABLE = "FAKE_CUDA_NODE"
+
 _group_numbers = itertools.count()
 
 
@@ -46,6 +48,15 @@ def with_fake_gpu(function):
     """Return `function()` from a forked process with one fake GPU. Raises `ProcessError` or `StreamRaceError`."""
     (result,) = _run_processes(function, [{}], num_gpus=1)
     return result
+
+
+def run_nodes_with_fake_gpus(function, invite, count=2):
+    """Call `function(index)` in each node of an elastic job, of which 0 is the main node, and return their results."""
+    environments = [
+        {"GEARTRAIN_JOIN": invite, "GEARTRAIN_MAIN": str(int(index == 0)), _NODE_VARIABLE: str(index)}
+        for index in range(count)
+    ]
+    return _run_processes(lambda: function(int(os.environ[_NODE_VARIABLE])), environments, num_gpus=1)
 
 
 def launch_with_fake_gpus(function, ranks=2, *, gpus_per_node=None):

@@ -261,13 +261,6 @@ def test_a_pipeline_cannot_join_an_elastic_job():
         check_can_join(gt.Pipeline(), get_task("digits"), 1)
 
 
-@pytest.mark.extended
-def test_a_model_that_exceeds_an_elastic_node_is_refused(monkeypatch, tmp_path):
-    monkeypatch.setattr("geartrain.trainer.run.preparation.min_replica_bytes", lambda task: 2**50)
-    with start_server(tmp_path / "job") as server, pytest.raises(ConfigurationError, match="torchrun"):
-        gt.train("digits", steps=1, batch=8, device="cpu", join=server.invite_path, main=True, out=tmp_path / "run")
-
-
 @pytest.mark.slow
 @pytest.mark.newest_torch
 @pytest.mark.usefixtures("bitsandbytes")

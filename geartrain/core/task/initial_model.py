@@ -60,6 +60,12 @@ def kept_seed() -> int | None:
     return slot.seed if slot is not None and slot.is_open else None
 
 
+def has_initial_model() -> bool:
+    """Return whether a model is being kept right now."""
+    slot = _slot.get()
+    return slot is not None and slot.model is not None
+
+
 def initial_model(task: Task, seed: int) -> nn.Module:
     """Return the untrained model. A worker may train it later, so the caller must leave it as it is."""
     slot = _slot.get()

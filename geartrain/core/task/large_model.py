@@ -51,10 +51,12 @@ def has_room_for_models(task: Task, count: int) -> bool:
     return free is not None and count * min_replica_bytes(task) <= free
 
 
-def min_replica_bytes(task: Task) -> int:
+def min_replica_bytes(task: Task, meta_model: nn.Module | None = None) -> int:
     """Return a lower bound on the memory of a worker that holds the whole model: the bytes of its weights."""
+    if meta_model is None:
+        meta_model = cached_meta_model(task)
     total = 0
-    for parameter in cached_meta_model(task).parameters():
+    for parameter in meta_model.parameters():
         if task.quantized and not parameter.requires_grad:
             total += parameter.numel() // 2
         elif parameter.layout is torch.strided:

@@ -241,6 +241,26 @@ def inner_state_dict(optimizer: Optimizer) -> dict[str, Any]:
     return {"states": _parameter_states(state_dict), "groups": groups, "named": named}
 
 
+def new_inner_state_dict(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the `inner_state_dict` with which `optimizer` starts afresh, even if it has already trained."""
+    state = inner_state_dict(optimizer)
+    if any(state["states"]) and not _starts_with_state(optimizer):
+        state["states"] = [{} for _ in state["states"]]
+    return copy.deepcopy(state)
+
+
+def _starts_with_state(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` needs its state for a step, like Adagrad, or has some in its groups, like Prodigy."""
+    for group in optimizer.param_groups:
+        for key in _state_keys(optimizer, group):
+            if isinstance(group[key], Tensor | list) or group[key] != optimizer.defaults.get(key):
+                return True
+    try:
+        return bool(type(optimizer)([torch.zeros(1, 1, device="cpu")]).state)  # type: ignore[call-arg]
+    except Exception:  # it takes other arguments
+        return True
+
+
 def load_inner_state_dict(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Invert `inner_state_dict`."""
     has_state = optimizer.state or any(_state_keys(optimizer, group) for group in optimizer.param_groups)

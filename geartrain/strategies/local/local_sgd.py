@@ -5,7 +5,6 @@ This file has the options and the schedule of all methods with local steps. `fra
 
 from __future__ import annotations
 
-import copy
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
@@ -25,6 +24,7 @@ from geartrain.comm.exchange.server import compresses_download
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.common.errors import IncompatibleComponents, StrategyError
+from geartrain.common.resource_limits import check_memory
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.hooks import NoOpHooks, StepHooks, TaskLoop, TrainingLoop
@@ -43,6 +43,7 @@ from geartrain.strategies.local.fragment import (
     assign_fragments,
     inner_state_dict,
     load_inner_state_dict,
+    new_inner_state_dict,
 )
 from geartrain.strategies.local.offloaded_fragment import OffloadedFragment
 from geartrain.strategies.local.replica_guard import ReplicaGuard
@@ -277,6 +278,14 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             return None
         return offload_bucket_numel(sum(parameter.numel() for parameter in parameters))
 
+    def min_host_bytes(self, parameters: Sequence[nn.Parameter], device_type: str) -> int:
+        if device_type == "cuda" and self.bucket_numel(parameters) is None:
+            return 0
+        copies = 2 + self.keeps_snapshot + self.exchange_options.exchange_parts.error_feedback
+        if self.outer_momentum and self.exchange != "server":
+            copies += 1
+        return copies * sum(parameter.numel() * max(4, parameter.element_size()) for parameter in parameters)
+
     def create_fragments(self, parameters: Sequence[nn.Parameter]) -> dict[int, Fragment]:
         """Return the fragments, by the step of each period after which their round starts."""
         create_optimizer = None if self.takes_the_mean else self.create_outer_optimizer
@@ -483,6 +492,10 @@ class LocalSGDHooks(StepHooks):
         self._round: _OpenRound | None = None  # from `_send` until `_merge`
 
         self._parameters = trainable_parameters(loop.model)
+        if not isinstance(loop, TaskLoop) and not ctx.control_plane.has_virtual_clock:  # `train` has checked it
+            host_bytes = strategy.min_host_bytes(self._parameters, self._parameters[0].device.type)
+            advice = "free some memory, or use auto, which needs fewer copies"
+            check_memory(host_bytes, f"the copies of the model in {strategy.name}", advice, may_swap=True)
         self._open_channels(self._create_fragments())
         self._model_client: ModelClient | None = None
         if ctx.world_size > ctx.num_workers and strategy.server_holds_model(samples_clients=ctx.changes_clients):
@@ -501,7 +514,7 @@ class LocalSGDHooks(StepHooks):
         self._merges_fully = not strategy.delay_steps and not strategy.local_weight
         self._depends_on_theta = not (self._merges_fully and strategy.takes_the_mean and is_exact)
         self._is_user_loop = not isinstance(loop, TaskLoop)
-        self._new_optimizer_state = copy.deepcopy(inner_state_dict(loop.optimizer))  # Adagrad starts with some
+        self._new_optimizer_state = new_inner_state_dict(loop.optimizer)
         self._guard = None if ctx.elastic is None else ReplicaGuard(loop, self._parameters, self._restart_replica)
         self.drift_monitor: DriftMonitor | None = None
         if not (ctx.uses_meta_tensors or ctx.changes_clients):

@@ -87,6 +87,11 @@ class SPARTA(LocalSGD):
     def requirements(self) -> Requirements:
         return replace(super().requirements, position_dependent=True)
 
+    def min_host_bytes(self, parameters: Sequence[nn.Parameter], device_type: str) -> int:
+        if device_type == "cuda":
+            return 0
+        return sum(parameter.nbytes for parameter in parameters)  # the shared model; its messages are sparse
+
     def create_fragments(self, parameters: Sequence[nn.Parameter]) -> dict[int, Fragment]:
         bucket_numel = self.bucket_numel(parameters)
         fragment_type = RandomFragment if bucket_numel is None else OffloadedRandomFragment

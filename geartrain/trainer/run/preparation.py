@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields, is_dataclass, replace
 
-import psutil
-import torch
-
 from geartrain.checkpoint.files import CheckpointMetadata
 from geartrain.checkpoint.frozen import check_same_base, find_rebuilt_parameters, omitted_checksums
 from geartrain.checkpoint.manager import CheckpointConfig
@@ -15,14 +12,13 @@ from geartrain.checkpoint.serialization import read_state
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.options import Option
-from geartrain.common.units import format_memory
 from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
 from geartrain.core.recipe.description import describe_task
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.results.run_result import RunCommand, RunSetup
 from geartrain.core.strategy import Strategy, check_batch_size
 from geartrain.core.task.definition import Task, data_sources, has_clients, plateau_mode
-from geartrain.core.task.large_model import initial_state_dict, min_replica_bytes, should_load_lazily
+from geartrain.core.task.large_model import initial_state_dict, should_load_lazily
 from geartrain.core.task.model_cache import cache_models, cached_meta_model
 from geartrain.core.trace.run_files import to_jsonable
 from geartrain.core.trace.step_times import WARMUP_STEPS
@@ -34,6 +30,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.arguments import format_task
 from geartrain.trainer.run.backend import Backend
 from geartrain.trainer.run.device import select_device
+from geartrain.trainer.run.memory_check import check_host_memory, check_replica_fits_gpu
 from geartrain.trainer.run.options import RunOptions
 from geartrain.trainer.run.resume import CHECKPOINT_DIR
 from geartrain.trainer.run.run import BaseRun
@@ -89,9 +86,9 @@ def prepare(
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
 
-    holds_replica = not run.strategy.splits_model and run.strategy.name != "auto"  # `auto` checks that itself
-    if options.node_role.is_elastic and holds_replica:
-        _check_replica_fits(task, select_device(options.device, run.workers))
+    may_split_model = run.strategy.name == "auto" and run.workers > 1  # then `auto` checks the memory itself
+    if not may_split_model:
+        _check_memory(run, options, task)
     elastic = _elastic_config(run.training_task(), options)  # without `lr_scale`, which nodes get with the state
     resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
     strategy = resolution.strategy
@@ -164,21 +161,23 @@ def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
     return int(read_state(start.state_folder(0))["batches"].get("clients", 0))
 
 
-def _check_replica_fits(task: Task, device: str) -> None:
-    """Raise `ConfigurationError` if the weights alone exceed the memory of this elastic node, before loading them."""
-    available = psutil.virtual_memory().total
-    if device == "cuda":
-        available = torch.cuda.get_device_properties(torch.device(device)).total_memory
-    required = min_replica_bytes(task)
-    if required > available:
-        raise ConfigurationError(
-            "the model does not fit on this node, and every node of an elastic job holds all of it: its weights take "
-            "{}, and the device has {}\n"
-            "  store frozen weights in fewer bits, as with frozen_dtype=nf4, or start the nodes with torchrun and {}",
-            format_memory(required),
-            format_memory(available),
-            Option("strategy", "pipeline"),
-        )
+def _check_memory(run: BaseRun, options: RunOptions, task: Task) -> None:
+    """Raise `ConfigurationError` if this machine cannot hold the replicas of its workers."""
+    strategy = run.strategy
+    workers = run.workers
+    if run.engine != "real" or strategy.splits_model or task.kind is not None:
+        return
+    device = select_device(options.device, run.workers)
+    launch = current_launch(run.engine)
+    own_workers = workers
+    if launch.topology is not None:
+        machines = launch.topology.machine_by_rank
+        own_workers = machines[:workers].count(machines[launch.rank])
+    if options.node_role.is_elastic and device == "cuda":
+        check_replica_fits_gpu(task)
+    is_alone = workers == 1 and not options.node_role.is_elastic
+    saves_model = options.keep_model and launch.rank == 0 and options.node_role.owns_run
+    check_host_memory(task, strategy, device, workers=own_workers, is_alone=is_alone, saves_model=saves_model)
 
 
 def _elastic_config(task: Task, options: RunOptions) -> ElasticConfig | None:
