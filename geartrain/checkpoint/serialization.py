@@ -114,7 +114,8 @@ def _safetensors_chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memor
 
 @functools.cache
 def _safetensors_dtype(dtype: torch.dtype) -> str:
-    ((_, entry),) = deserialize(save({"example": torch.zeros(1, dtype=dtype, device="cpu")}))
+    example = save({"example": torch.zeros(1, dtype=dtype, device="cpu")})
+    ((_, entry),) = deserialize(example)  # type: ignore[no-untyped-call]
     return str(entry["dtype"])
 
 
