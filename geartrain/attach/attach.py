@@ -31,9 +31,7 @@ from geartrain.core.sync.batch_weights import ValidatedBatchWeight
 from geartrain.core.sync.exchange_timer import GivesHint
 from geartrain.core.sync.gradient_sync import hint_if_slow
 from geartrain.core.sync.initial_sync import broadcast_initial_state, check_same_configuration
-
-RESUME_VARIABLE = "GEARTRAIN_RESUME"
-"""The environment variable that stands for the argument `resume`: 1, 0, or the folder of a run."""
+from geartrain.elastic.script_environment import END_FILE_VARIABLE, replace_auto, resume_setting
 
 _HINT_PATIENCE_SECONDS = 5.0
 
@@ -84,7 +82,7 @@ def attach(
         model: The module or modules that hold every trained parameter. Their state dict keys do not change.
         optimizer: The loop's optimizer, or all of them. If any other updates the model, `RunError` is raised.
         strategy: An attachable strategy, or a string such as "diloco:period=50". The default is "auto", or "ddp" if
-            only the training library is installed.
+            only the training library is installed. `GEARTRAIN_STRATEGY` replaces it.
         ctx: The context returned by `geartrain.init()`, which is called by default.
         schedulers: The learning rate schedulers. They are part of `job.state_dict()`, and are sent to nodes that join.
         scaler: The loop's `GradScaler`. Each node of an elastic job may have its own, or none.
@@ -118,7 +116,7 @@ def attach(
                 ...  # unchanged
         job.finish()
     """
-    strategy = resolve_strategy(strategy)
+    strategy = resolve_strategy(replace_auto(strategy))
     if batch_weight is not None and not callable(batch_weight):
         raise StrategyError(
             "batch_weight must be a function that returns this worker's fraction of the global batch, "
@@ -212,6 +210,10 @@ def _batch_weight_or_equal(batch_weight: Callable[[], float] | None, ctx: Contex
 
 def _create_driver(strategy: Strategy, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> StepDriver:
     if not ctx.node_role.is_elastic:
+        if os.environ.get(END_FILE_VARIABLE):
+            from geartrain.attach.pool_script import note_training_alone
+
+            note_training_alone(is_first_process=ctx.rank == 0)
         return StepDriver(dispatcher, ctx, replica_size, strategy)
     from geartrain.attach.elastic_driver import ElasticStepDriver
 
@@ -227,8 +229,7 @@ def _add_checkpoints(
             raise StrategyError("checkpoint_dir and resume need checkpoints; do not set checkpoint_every to 0")
         return
     if resume is None:
-        text = os.environ.get(RESUME_VARIABLE, "")
-        resume = {"": False, "0": False, "1": True}.get(text, text)
+        resume = resume_setting()
     role = driver.ctx.node_role
     if not role.is_elastic and folder is None and every is None and not resume:
         return

@@ -30,6 +30,7 @@ from geartrain.attach.clipping import ClippingLog
 from geartrain.attach.epoch_pause import EpochPauses
 from geartrain.attach.hook_dispatch import HookDispatcher
 from geartrain.attach.learning_rates import LearningRateLog, mean_learning_rate
+from geartrain.attach.pool_script import count_training, end_helper_script, is_started_by_join
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.attach.step_driver import StepDriver
@@ -578,6 +579,13 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         finally:
             self.node.close(None if error is None else describe_error(error))
             self._cleanup.close()
+        if self._job is None:  # a library may attach again before its first step
+            return
+        is_finished = self.node.final_step is not None
+        if is_started_by_join() and not hasattr(sys, "last_value"):  # otherwise the script is already over
+            end_helper_script(error, is_finished=is_finished, is_first_process=self.ctx.rank == 0)
+        if is_finished and self.ctx.elastic is not None and count_training(is_first_process=self.ctx.rank == 0):
+            self.ctx.elastic = None
 
 
 def _encode_generator(state: Tensor) -> str:

@@ -9,6 +9,7 @@ from geartrain.common.options import Option
 from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default, join_job
+from geartrain.elastic.script_environment import END_FILE_VARIABLE
 from geartrain.runtime.real.script_context import script_context
 from geartrain.runtime.thread_ranks import thread_rank_context
 
@@ -60,4 +61,9 @@ def script_node() -> ElasticNode | None:
 def _default_invite() -> str | None:
     if thread_rank_context() is not None:  # a simulation never joins the job that the environment names
         return None
+    if os.environ.get(END_FILE_VARIABLE):
+        from geartrain.attach.pool_script import has_open_job
+
+        if not has_open_job():
+            return None
     return _invite or os.environ.get(JOIN_VARIABLE) or None

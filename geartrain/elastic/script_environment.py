@@ -5,12 +5,20 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TypeVar
+
+from geartrain.common.errors import StrategyError
+
+RESUME_VARIABLE = "GEARTRAIN_RESUME"
+"""The environment variable that resumes a script: 1, 0, or the path of what to resume."""
 
 STRATEGY_VARIABLE = "GEARTRAIN_STRATEGY"
 """The environment variable with the strategy that replaces `auto` in a user's script."""
 
 END_FILE_VARIABLE = "GEARTRAIN_END_FILE"
 """The environment variable with the `end_file` of `script_environment`."""
+
+_Strategy = TypeVar("_Strategy")
 
 _STARTUP_FOLDER = Path(__file__).parents[1] / "integrations" / "startup"
 
@@ -32,3 +40,22 @@ def script_environment(environment: Mapping[str, str], *, end_file: Path, strate
     if strategy is not None:
         variables[STRATEGY_VARIABLE] = strategy
     return variables
+
+
+def resume_setting() -> bool | str:
+    """Return whether `RESUME_VARIABLE` asks to resume, or the path that it names."""
+    text = os.environ.get(RESUME_VARIABLE, "")
+    return {"": False, "0": False, "1": True}.get(text, text)
+
+
+def replace_auto(strategy: _Strategy) -> _Strategy | str:
+    """Return the strategy of `STRATEGY_VARIABLE`, if that is set. Raises `StrategyError` if the script has another."""
+    requested = os.environ.get(STRATEGY_VARIABLE)
+    if not requested:
+        return strategy
+    if strategy is not None and str(strategy) not in ("auto", requested):
+        raise StrategyError(
+            f"the run asks for the strategy {requested}, which replaces only auto, but the script has {strategy}.\n"
+            "  leave out one of the two"
+        )
+    return requested

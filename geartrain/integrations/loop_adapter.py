@@ -24,6 +24,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import tree_leaves
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.strategy import Strategy
+from geartrain.elastic.script_environment import replace_auto
 from geartrain.integrations.strategy_state import StrategyStateStore
 
 logger = logging.getLogger(__name__)
@@ -53,7 +54,8 @@ class TrainingLoopAdapter:
     """
 
     def __init__(self, strategy: str | Strategy | None, *, skip_unused: bool = False) -> None:
-        self.strategy = resolve_strategy(strategy)
+        self.strategy = resolve_strategy(replace_auto(strategy))
+        self._requested_strategy = strategy
         if self.strategy.requirements.dynamic_batch_size and self.strategy.requirements.attachable:
             raise StrategyError(
                 f"{self.strategy} lets a slow worker skip steps, but this library logs, evaluates and saves at fixed "
@@ -82,7 +84,7 @@ class TrainingLoopAdapter:
         job = attach(
             model,
             optimizers,
-            strategy=self.strategy,
+            strategy=self._requested_strategy,
             num_microbatches=num_microbatches,
             skip_unused=self._skip_unused,
             last_backward=last_backward,

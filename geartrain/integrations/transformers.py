@@ -69,6 +69,19 @@ class GeartrainTrainer(Trainer):
         coupled_loss: bool | None = None,
         **options: Any,
     ) -> None:
+        self.set_up_strategy(strategy, skip_unused=skip_unused, local_data=local_data, coupled_loss=coupled_loss)
+        super().__init__(*args, **options)
+        self._check_features()
+
+    def set_up_strategy(
+        self,
+        strategy: str | Strategy | None = None,
+        *,
+        skip_unused: bool = False,
+        local_data: bool = False,
+        coupled_loss: bool | None = None,
+    ) -> None:
+        """The part of `__init__` that precedes the Trainer's. `geartrain run` calls it for an unchanged script."""
         libraries = {base.__module__.partition(".")[0] for base in type(self).__mro__}
         if coupled_loss is None and "sentence_transformers" in libraries:
             coupled_loss = True
@@ -83,7 +96,8 @@ class GeartrainTrainer(Trainer):
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._checkpoint: str | None = None
         self._embedded_state: dict[str, Any] | None = None  # of that checkpoint
-        super().__init__(*args, **options)
+
+    def _check_features(self) -> None:
         conflicting_features = {
             "FSDP": self.is_fsdp_enabled,
             "DeepSpeed": self.is_deepspeed_enabled,
@@ -93,11 +107,12 @@ class GeartrainTrainer(Trainer):
             if enabled:
                 raise StrategyError(
                     f"{name} and {self._loop.strategy.name} cannot train together; leave {name} out of the "
-                    "TrainingArguments, or use a Trainer without a strategy"
+                    "TrainingArguments, or train without geartrain"
                 )
 
     def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **options: Any) -> Any:
         """Run `Trainer.train`. Afterwards all workers have the same model."""
+        self._check_features()
         self._checkpoint = None
         if is_helper_node():  # it gets the state from the main node
             resume_from_checkpoint = None

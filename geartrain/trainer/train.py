@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+from geartrain.attach.pool_script import count_training, end_helper_script, has_open_job, is_started_by_join
 from geartrain.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
 from geartrain.checkpoint.files import list_checkpoints
 from geartrain.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
@@ -28,6 +29,7 @@ from geartrain.core.task.large_model import has_room_for_models
 from geartrain.core.task.model_cache import cache_models
 from geartrain.core.trace.run_files import RUN_FILE
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
+from geartrain.elastic.script_environment import replace_auto
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.runtime.launch.module_settings import remember_module_settings
 from geartrain.trainer.callbacks import EarlyStopping
@@ -81,8 +83,8 @@ def train(config: TrainConfig) -> RunResult:
         >>> result.model.head
         Linear(in_features=64, out_features=10, bias=True)
     """
-    if config.join is None and config.engine == "real" and os.environ.get(JOIN_VARIABLE):
-        config = replace(config, join=os.environ[JOIN_VARIABLE])
+    if config.join is None and config.engine == "real" and has_open_job():
+        config = replace(config, join=os.environ[JOIN_VARIABLE], strategy=replace_auto(config.strategy))
     if config.join is not None and config.main is None:
         config = replace(config, main=is_main_by_default())
     if config.join is not None and not config.main and config.steps is None and config.epochs is None:
@@ -93,8 +95,16 @@ def train(config: TrainConfig) -> RunResult:
             stack.enter_context(remember_module_settings())
         options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))
         if options.node_role.owns_run:
-            return _train(launch, config, options)
-        return _help_main_node(launch, config, options)
+            result = _train(launch, config, options)
+        else:
+            result = _help_main_node(launch, config, options)
+        is_first_process = launch.rank == 0
+    if is_started_by_join() and config.join is not None:
+        is_finished = LEFT_EARLY_WARNING not in result.warnings
+        end_helper_script(None, is_finished=is_finished, is_first_process=is_first_process)
+    if config.join is not None:
+        count_training(is_first_process=is_first_process)
+    return result
 
 
 def _train(launch: LaunchedJob, config: TrainConfig, options: RunOptions) -> RunResult:

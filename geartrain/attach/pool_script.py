@@ -1,0 +1,85 @@
+"""What differs for a script that `geartrain run` or `geartrain join` has started.
+
+Only its first training is a job. Another machine could reach a second one only by running the code in between, which
+may save or upload. The end file of `script_environment` has one line for each finished training.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+import traceback
+from pathlib import Path
+from typing import NoReturn
+
+from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
+from geartrain.elastic.script_environment import END_FILE_VARIABLE
+
+logger = logging.getLogger(__name__)
+
+_SECONDS_UNTIL_STOPPED = 5.0
+
+_num_trainings = 0  # a worker may begin the next one before the first worker has written the file
+_has_noted_training_alone = False
+
+
+def _end_file() -> Path | None:
+    path = os.environ.get(END_FILE_VARIABLE)
+    return Path(path) if path else None
+
+
+def is_started_by_join() -> bool:
+    """Return whether this script only helps the main node of a pool."""
+    return _end_file() is not None and bool(os.environ.get(JOIN_VARIABLE)) and not is_main_by_default()
+
+
+def num_finished_trainings() -> int:
+    """Return how many trainings the main node's command has finished, in any of its processes."""
+    path = _end_file()
+    if path is None or not path.exists() or is_started_by_join():
+        return _num_trainings
+    return max(_num_trainings, path.read_text().count("\n"))
+
+
+def has_open_job() -> bool:
+    """Return whether the environment names a job, and this script's next training belongs to it."""
+    return bool(os.environ.get(JOIN_VARIABLE)) and num_finished_trainings() == 0
+
+
+def count_training(*, is_first_process: bool) -> bool:
+    """Note that a training has finished. Return False if no pool has started this script."""
+    global _num_trainings
+    path = _end_file()
+    if path is None:
+        return False
+    _num_trainings += 1
+    if is_first_process:
+        with path.open("a") as file:
+            file.write("finished\n")
+    return True
+
+
+def note_training_alone(*, is_first_process: bool) -> None:
+    """Before a training, say once if it comes after the job."""
+    global _has_noted_training_alone
+    if num_finished_trainings() > 0 and is_first_process and not _has_noted_training_alone:
+        _has_noted_training_alone = True
+        logger.warning("Other machines help only with a script's first training, so this one runs here alone")
+
+
+def end_helper_script(error: BaseException | None, *, is_finished: bool, is_first_process: bool) -> NoReturn:
+    """Exit the process. An exception would run the script's `finally` blocks, which may save or upload."""
+    code = 0 if is_finished else 1
+    if isinstance(error, SystemExit) and not isinstance(error.code, str):
+        code = error.code or 0
+    elif error is not None:
+        code = 1
+        traceback.print_exception(error)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    if code == 0:
+        count_training(is_first_process=is_first_process)
+        time.sleep(_SECONDS_UNTIL_STOPPED)  # `join` now stops any parent process too
+    os._exit(code)

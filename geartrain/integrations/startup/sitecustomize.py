@@ -1,0 +1,100 @@
+"""Python imports this file at its start under `geartrain run`, in the script and in every interpreter that it starts.
+
+When a training library is imported, a few of its methods are redirected to `geartrain.integrations.unchanged_scripts`.
+Nothing else is imported before one of them is called. The interpreter may be an old one, without geartrain.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+
+TYPE_CHECKING = False  # importing `typing` takes longer than the rest of Python's start
+if TYPE_CHECKING:
+    from typing import Any
+
+_HANDLERS = "geartrain.integrations.unchanged_scripts"
+
+_LIGHTNING_METHODS = {"fit": "fit_with_lightning", "save_checkpoint": "save_with_lightning"}
+_TRAINER_METHODS = {
+    "transformers.trainer": {"__init__": "create_trainer", "train": "run_trainer", "_save_checkpoint": "save_trainer"},
+    "lightning.pytorch.trainer.trainer": _LIGHTNING_METHODS,
+    "pytorch_lightning.trainer.trainer": _LIGHTNING_METHODS,
+}
+"""For each module, the methods of its class `Trainer` and their handlers."""
+
+_OPTIMIZER_MODULE = "torch.optim.optimizer"
+
+
+def _handler(name: str) -> Any:
+    try:
+        module = sys.modules.get(_HANDLERS) or importlib.import_module(_HANDLERS)
+    except (ImportError, SyntaxError) as error:
+        raise SystemExit(
+            f"geartrain: the script's Python, {sys.executable}, cannot import geartrain ({error}).\n"
+            "  install the same version of geartrain in the script's environment, on every machine;\n"
+            "  with uv, add it to the project, or write `uv run --with geartrain ...`"
+        ) from None
+    return getattr(module, name)
+
+
+def _redirect(owner: type, method: str, handler: str) -> None:
+    import functools
+
+    original = getattr(owner, method)
+
+    @functools.wraps(original)  # command-line parsers read the signature
+    def redirected(*args: Any, **options: Any) -> Any:
+        return _handler(handler)(original, *args, **options)
+
+    setattr(owner, method, redirected)
+
+
+def _patch(module: Any) -> None:
+    if module.__name__ == _OPTIMIZER_MODULE:
+        module.register_optimizer_step_pre_hook(lambda *_: _handler("check_optimizer_step")())
+        return
+    for method, handler in _TRAINER_METHODS[module.__name__].items():
+        _redirect(module.Trainer, method, handler)
+
+
+class _PatchingFinder:
+    """Lets the other finders find a module, and patches it once it has been executed."""
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
+        if name not in _TRAINER_METHODS and name != _OPTIMIZER_MODULE:
+            return None
+        finders: list[Any] = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
+        specs = (finder.find_spec(name, path, target) for finder in finders[finders.index(self) + 1 :])
+        spec = next(filter(None, specs), None)
+        if spec is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_patch(module: Any) -> None:
+            execute(module)
+            if module.__name__ == name:  # a loader may serve several modules
+                _patch(module)
+
+        spec.loader.exec_module = execute_and_patch
+        return spec
+
+
+def _import_hidden_sitecustomize() -> None:
+    """Import the `sitecustomize` that Python would have found without this one, such as Debian's."""
+    folder = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != folder]
+    own = sys.modules.pop("sitecustomize")
+    try:
+        import sitecustomize  # type: ignore[import-not-found] # noqa: F401
+    except ImportError as error:
+        if error.name != "sitecustomize":
+            raise
+    finally:
+        sys.modules.setdefault("sitecustomize", own)
+
+
+if __name__ == "sitecustomize":
+    sys.meta_path.insert(0, _PatchingFinder())
+    _import_hidden_sitecustomize()
