@@ -10,7 +10,6 @@ import inspect
 import os
 import traceback
 from collections.abc import Callable
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -68,15 +67,11 @@ def create_trainer(init: Callable[..., None], trainer: Any, *args: Any, **option
     if isinstance(trainer, GeartrainTrainer):
         init(trainer, *args, **options)
         return
-    trainer.__class__ = _combine(GeartrainTrainer, type(trainer))
+    own = type(trainer)
+    # It keeps its name, which appears in model cards.
+    trainer.__class__ = type(own.__name__, (GeartrainTrainer, own), {"__module__": own.__module__})
     trainer.set_up_strategy()
     init(trainer, *args, **options)
-
-
-@cache
-def _combine(integration: type, own: type) -> type:
-    # The name appears in model cards.
-    return type(own.__name__, (integration, own), {"__module__": own.__module__})
 
 
 def run_trainer(train: Callable[..., Any], trainer: Any, *args: Any, **options: Any) -> Any:
