@@ -109,6 +109,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self._step_end_time: float | None = None
         self._pause_seconds = 0.0
         self._has_loaded_state = False  # since the last commit
+        self._reports_start_of_epoch = False
+        self._reported_options: list[list[dict[str, Any]]] = []
         self._cleanup = ExitStack()
         self._handle_signals()
 
@@ -337,7 +339,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         return factors
 
     def note_loaded_step(self, *, ends_epoch: bool) -> None:
-        if self.node.is_main or self.plan.local_samples is not None or not self.dispatcher.step_hooks.sums_gradients:
+        if self.node.is_main or self.plan.local_samples is not None or not self.dispatcher.step_hooks.has_one_model:
             return
         remaining = (self._driver.record.spec.steps or sys.maxsize) - self.step - 1
         steps = self._epoch_pauses.standby_steps(remaining)
@@ -374,7 +376,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def _log_learning_rate(self, optimizer: Optimizer) -> None:
         # The recipe covers schedulers, and the comparison of the weights covers synchronous training.
-        if self._job is None or self._share is None or self.schedulers or self.dispatcher.step_hooks.sums_gradients:
+        if self._job is None or self._share is None or self.schedulers or self.dispatcher.step_hooks.has_one_model:
             return
         if self.dispatcher.has_overflow:
             self.learning_rates.note_skipped_step()
@@ -395,7 +397,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self.learning_rates.note_skipped_step()
         self._driver.add_samples(-self._num_samples)
         self._num_samples = 0
-        self._driver.has_skipped = self.dispatcher.step_hooks.sums_gradients and not self.dispatcher.has_synced
+        self._driver.has_skipped = self.dispatcher.step_hooks.has_one_model and not self.dispatcher.has_synced
         if self._driver.has_skipped and not self.node.is_main and not self._has_reported_skip:
             self._has_reported_skip = True
             logger.warning(
@@ -444,16 +446,19 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         return tensors | self.extra_tensors()
 
     def complete_report(self, report: Report) -> Report:
+        # With look-ahead, the commit of this report arrives in the next step.
+        self._reports_start_of_epoch = self.position.index == 0
+        if self.node.is_main or self.dispatcher.look_ahead is not None:
+            self._reported_options = [optimizer_options(optimizer) for optimizer in self.dispatcher.optimizers]
         options = None
         if self.node.is_main:
-            groups = [optimizer_options(optimizer) for optimizer in self.dispatcher.optimizers]
-            options = (self._driver.step, dump_tagged_json(groups, _encode_tensor).decode())
+            options = (self._driver.step, dump_tagged_json(self._reported_options, _encode_tensor).decode())
         return report.replace(
             has_overflow=self.dispatcher.has_overflow,
             pause_seconds=self._pause_seconds,
             data_checksum=self._data_checksum,
             learning_rates=self.learning_rates.report(),
-            clipping=None if self.dispatcher.step_hooks.sums_gradients else self._clipping.report(),
+            clipping=None if self.dispatcher.step_hooks.has_one_model else self._clipping.report(),
             optimizer_options=options,
         )
 
@@ -471,7 +476,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             record,
             record.reports[self.node.id],
             main_report(record),
-            begins_epoch=self.position.index == 0,
+            begins_epoch=self._reports_start_of_epoch,
             has_joined=self._has_loaded_state,
         )
         self._has_loaded_state = False
@@ -481,8 +486,10 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if main.optimizer_options is None or (self.node.is_main and self.ctx.rank == 0):
             return
         step, text = main.optimizer_options
-        if step == self._driver.step:  # with a delay, it may have completed the round in an earlier step
-            groups = load_tagged_json(text.encode(), {"$tensor": torch.tensor})
+        groups = load_tagged_json(text.encode(), {"$tensor": torch.tensor})
+        if self.dispatcher.look_ahead is not None:
+            self.dispatcher.look_ahead.follow_learning_rates(self._reported_options, groups)
+        elif step == self._driver.step:  # with a delay, it may have completed the round in an earlier step
             for optimizer, options in zip(self.dispatcher.optimizers, groups, strict=True):
                 load_optimizer_options(optimizer, options)
         if main.has_skipped and self.dispatcher.is_syncing:

@@ -318,12 +318,16 @@ class HookDispatcher:
         if self.has_synced:
             self._reject_accumulation()
         elif self.has_unsynced_gradients:  # the loop keeps these for its next step
+            if self.look_ahead is not None:
+                self.look_ahead.hooks.expect_pause()
             self._sync_gradients()
-        if has_gradients and self.step_hooks.sums_gradients:
+        if has_gradients and self.step_hooks.has_one_model:
+            if self.look_ahead is not None:
+                self.look_ahead.end_step_without_update()
             self._mark_next_step()
         else:
             self.skip_step()
-            if self.step_hooks.sums_gradients:  # they are the other nodes' now
+            if self.step_hooks.has_one_model:  # they are the other nodes' now
                 self._loop.optimizer.zero_grad(set_to_none=True)
         self._grads_synced = False
         self.has_overflow = False
@@ -447,7 +451,8 @@ class HookDispatcher:
             for optimizer in self.optimizers:
                 match_parameter_strides(optimizer)
         if self.look_ahead is not None:
-            self.look_ahead.after_sync()
+            self.has_overflow = self.look_ahead.skips_update  # and not whether this step's gradients have overflowed
+            self.look_ahead.after_sync(self._scaler.get_scale() if self._scaler is not None else 1.0)
         if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
             self._loop.batch_weight.check_sums_to_one(self._step)
         self._manual_sync_detector.on_backward_end()
@@ -552,12 +557,14 @@ class HookDispatcher:
         if _caller_frame() is not self._step_frame:
             return  # the end of a subclass's call to super().step()
         self._step_frame = None
-        if not self._optimizer_checked and num_collectives_started() != self._num_collectives:
+        # An elastic job's exchange in the background starts collectives at any time.
+        can_check = not self._is_elastic or self.look_ahead is None or self.look_ahead.hooks.in_flight is None
+        if can_check and not self._optimizer_checked and num_collectives_started() != self._num_collectives:
             raise self._make_run_error(
                 f"{type(optimizer).__name__} communicates with other ranks in step(), and so does the strategy.\n"
                 "  pass a plain optimizer to attach"
             )
-        self._optimizer_checked = self._has_run_backward
+        self._optimizer_checked = self._has_run_backward and (can_check or self._optimizer_checked)
         self._end_optimizer_step(optimizer)
 
     def _end_optimizer_step(self, optimizer: Optimizer) -> None:

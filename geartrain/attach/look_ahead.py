@@ -27,9 +27,10 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import RunError
 from geartrain.common.torch_compat.loop_calls import ClipCall
 from geartrain.common.torch_compat.optimizer_steps import tensor_norms
+from geartrain.core.elastic import adapt_option
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.hooks import LooksAhead
-from geartrain.core.optim.provisional_step import earlier_options, group_options
+from geartrain.core.optim.provisional_step import GroupOptions, earlier_options, group_options
 
 # The modules' hooks are plain functions that look their loop up here, so a copy of the model takes none of it along.
 _LOOPS: WeakKeyDictionary[nn.Module, LookAheadLoop] = WeakKeyDictionary()
@@ -139,13 +140,36 @@ class LookAheadLoop:
                 "loop over job.shard(loader) or job.steps(count)",
             )
 
-    def after_sync(self) -> None:
-        """Call when the loop's gradients are final."""
+    def after_sync(self, gradient_scale: float) -> None:
+        """Call when the loop's gradients are final, with the loss scale in them."""
         assert self.hooks.current is not None, "backward has ended"
         self._computed_here = self.hooks.current
-        self._gradient_scale = self.hooks.current.loss_scale
-        if not self.hooks.is_blocking:
+        self._gradient_scale = gradient_scale
+        if self.hooks.in_flight is not None and not self.skips_update:
             self._remember_gradients(self.hooks.optimizers)
+
+    @property
+    def skips_update(self) -> bool:
+        """Whether an elastic job leaves out the update with the mean that is in `.grad`."""
+        return self.hooks.due is not None and self.hooks.due.is_skipped
+
+    def follow_learning_rates(self, own: Sequence[GroupOptions], wanted: Sequence[GroupOptions]) -> None:
+        """Apply the mean that has just arrived with the `wanted` learning rates, if its step had others here.
+
+        The loop may have moved on since that step, so its current learning rates change by the same factor.
+        """
+        step = self.hooks.in_flight
+        for index, optimizer in enumerate(self.hooks.optimizers):
+            for position, group in enumerate(optimizer.param_groups):
+                own_rate = own[index][position].get("lr")
+                rate = wanted[index][position].get("lr")
+                if own_rate == rate or rate is None:
+                    continue
+                if step is not None and step.options[index]:
+                    options = step.options[index][position]
+                    options["lr"] = adapt_option(options["lr"], rate)
+                factor = float(group["lr"]) / own_rate if own_rate else 1.0
+                group["lr"] = adapt_option(group["lr"], rate * factor)
 
     def _stop_looking_ahead(self, problem: str, advice: str) -> None:
         if not self.hooks.is_blocking:
@@ -243,6 +267,12 @@ class LookAheadLoop:
         self._gradient_norms.pop(optimizer, None)
         if self.hooks.current is not None:
             self.hooks.current.options[self.hooks.optimizers.index(optimizer)] = group_options(optimizer)
+
+    def end_step_without_update(self) -> None:
+        """Call instead of `StepHooks.after_step` if the loop has looked at its gradients, and has not stepped."""
+        for optimizer in self.hooks.optimizers:
+            self.after_optimizer_step(optimizer)
+        self.hooks.after_step()
 
     def end_step(self) -> None:
         """Call before `StepHooks.after_step`. Raises `RunError` unless all optimizers have stepped."""

@@ -117,7 +117,7 @@ class LoopState:
             self._advance_schedulers()
             state["schedules"] = self._copy_schedules()
             self._load_schedules(current)
-        if driver.ctx.rank == 0 or self.is_sharded or not self._hooks.sums_gradients:
+        if driver.ctx.rank == 0 or self.is_sharded or not self._hooks.has_one_model:
             state["model"] = self._model_state()
             state["optimizers"] = [_optimizer_state(optimizer) for optimizer in self._optimizers]
         return state

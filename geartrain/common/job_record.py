@@ -122,6 +122,7 @@ class Report(Message):
         standby_steps: See `ElasticNode.request_standby`.
         sums: Further values of its loop, which are added up over its workers.
         local_position: How far it has read its own data, if it has any; see `Member.data_id`.
+        is_delayed: Whether it begins its next step without waiting for the commit.
         has_skipped: Whether the script has skipped the batch on any of its workers.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
@@ -147,6 +148,7 @@ class Report(Message):
     standby_steps: NonNegativeInt = 0
     sums: dict[str, float] = {}
     local_position: NonNegativeInt | None = None
+    is_delayed: bool = False
     has_skipped: bool = False
     has_overflow: bool = False
     data_checksum: tuple[int, int] | None = None
@@ -333,6 +335,11 @@ class JobRecord(Message):
     def open_step(self) -> int:
         """The first step that no member can have begun before the last commit. Decisions apply from there on."""
         return self.step + self.is_delayed
+
+    @property
+    def is_update_skipped(self) -> bool:
+        """Whether no member applies the result of the last commit."""
+        return self.reports[self.main_id].has_skipped or any(report.has_overflow for report in self.reports.values())
 
     def at_step(self, step: int) -> JobRecord:
         """Return the record with the shares of `step`, which may be the planned ones."""

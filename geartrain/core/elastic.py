@@ -95,6 +95,14 @@ class ElasticLoop:
         """Called when a strategy's round has been committed with this node's `report`, before it is applied."""
         return
 
+    def take_report(self) -> Report:
+        """Return `report` for a round that may end in the next step, and count anew for the round after it."""
+        return self.report()
+
+    def on_taken_commit(self, record: JobRecord) -> None:
+        """Called instead of `on_commit` if the report came from `take_report`. The strategy skips updates itself."""
+        return
+
     def on_standby(self, record: JobRecord) -> None:
         """Called often on the first worker while the node stands by, with the job's latest record."""
         return

@@ -13,6 +13,7 @@ At most one round is open at a time.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
@@ -98,6 +99,32 @@ class Membership(ABC):
     def log_update(self, update: dict[str, Any]) -> None:
         """Report how the last round changes a `ReplayableState`. If anyone needs the update, it is copied."""
         return
+
+
+class DelayableMembership(Membership):
+    """The membership of an elastic job, in which the round of hooks that look ahead may end in the next step.
+
+    Such a round describes the step in which it was first started. It never raises `RepeatStep`.
+    """
+
+    @property
+    @abstractmethod
+    def must_wait(self) -> bool:
+        """Whether the open round must be finished in its own step, because the members pause or change after it."""
+
+    @property
+    @abstractmethod
+    def is_skipped(self) -> bool:
+        """Whether no member applies the result of the last round. While that is open, only this worker counts."""
+
+    @abstractmethod
+    def delay_round(self) -> Callable[[bool], None]:
+        """Let the next step begin with the round still open. All workers of a node call this at the same point.
+
+        Returns:
+            A function for a background task, which lets the round be committed meanwhile. It takes the argument of
+            `finish_round`, and must have returned before that is called.
+        """
 
 
 class MemberSource(Protocol):

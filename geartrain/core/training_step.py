@@ -183,7 +183,7 @@ class HookedWorker(Worker):
         self.step_hooks.skip_step(clip_and_update)
         optimizer.advance_lr_schedule()
         self._after_update()
-        return has_updated
+        return has_updated or self.step_hooks.look_ahead is not None  # such hooks step the optimizer themselves
 
     @abstractmethod
     def _forward_backward(self, batch: Batch) -> BackwardResult | None:

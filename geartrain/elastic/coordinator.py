@@ -155,6 +155,8 @@ class Coordinator(RoundProtocol):
     def _poll_members(self, is_finishing: bool) -> StepAction:
         if is_finishing and self.latest.end_step is None:
             self._publish(self.latest.replace(end_step=self.step))
+        if self.latest.is_delayed and self.step < self.latest.open_step:  # the others may have begun this step
+            return "train"
         if self.latest.joining and self.step >= self.latest.step:
             self._admit_joining_nodes()
             if self.latest.joining:
@@ -283,9 +285,15 @@ class Coordinator(RoundProtocol):
             return None
         return presence.round
 
+    def acknowledge(self, report: Report, step: int) -> bool:
+        return self.poll_commit(report, step) != "wait"
+
     def poll_commit(self, report: Report, step: int, *, ends_job: bool = False) -> CommitAction:
         with self._lock:
             self._update()
+            if self._round is not None and self._round.id == self.latest.state_id:  # by `acknowledge`
+                self.record = self.latest
+                return "apply"
             if not self._is_round_open:
                 return "discard"
             reports = {self.node.id: report}
@@ -318,7 +326,9 @@ class Coordinator(RoundProtocol):
             record = rules.reload_after_skip(repair_drift(record, reports, self._clock()), reports)
             record = rules.assign_shares(record) if has_new_members else rules.balance_shares(record)
             record = self._with_joining(self._with_standby(record, reports), [NodeState.WAITING])
-        self._cancel_round(record.replace(pause_step=step if record.joining else None))
+        # With look-ahead, the members notice too few nodes only in a pause.
+        needs_pause = record.joining or (record.is_delayed and self._num_nodes() < self._min_nodes)
+        self._cancel_round(record.replace(pause_step=record.open_step if needs_pause else None))
         self.record = self.latest
 
     def _with_final_downloads(self, record: JobRecord) -> JobRecord:
@@ -341,7 +351,7 @@ class Coordinator(RoundProtocol):
             requested_steps = reports[member.id].standby_steps
             if requested_steps:
                 proposed = rules.assign_shares(_on_standby(record, member, "requested"))
-                if sum(len(other.share) for other in proposed.members) == record.spec.batch:
+                if sum(len(other.share) for other in proposed.at_step(record.open_step).members) == record.spec.batch:
                     self._standby.add_requested(member.id, record.step + requested_steps)
                     record = proposed
             elif is_idle and sum(bool(other.share) for other in record.members) >= self._min_nodes:
@@ -351,7 +361,7 @@ class Coordinator(RoundProtocol):
 
     def _remove_members_on_standby(self) -> None:
         """If a delayed round is always open, they instead complete it early, and then say that they stand by."""
-        if self.step >= self.latest.step and not self._is_round_open:
+        if self.step >= self.latest.open_step and not self._is_round_open:
             for member in self.latest.members[1:]:
                 if member.id in self.latest.standby:
                     self._cancel_round(self.latest.without(member.id))

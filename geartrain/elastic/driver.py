@@ -264,8 +264,16 @@ class ElasticDriver(ElasticLoop):
     def on_commit(self, record: JobRecord) -> None:
         self.discard_step()
         self._loop.on_commit(record)
-        if main_report(record).has_skipped or any(report.has_overflow for report in record.reports.values()):
+        if record.is_update_skipped:
             self._loop.skip_update()
+
+    def take_report(self) -> Report:
+        report = self.report()
+        self.discard_step()
+        return report
+
+    def on_taken_commit(self, record: JobRecord) -> None:
+        self._loop.on_commit(record)
 
     def on_standby(self, record: JobRecord) -> None:
         self._loop.on_standby(record)

@@ -16,12 +16,12 @@ from torch import Tensor
 
 from geartrain.common.devices import synchronize
 from geartrain.common.errors import RunError
-from geartrain.common.job_record import JobPhase, JobRecord, Report, StandbyReason
+from geartrain.common.job_record import JobPhase, JobRecord, ReplicaSummary, Report, StandbyReason
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment, ElasticLoop, ElasticNode, RepeatStep, optimizer_options
 from geartrain.core.gradients.finite import UpdateNorms
-from geartrain.core.hooks import StepHooks
-from geartrain.core.membership import Members, Membership, SharedState
+from geartrain.core.hooks import LooksAhead, StepHooks
+from geartrain.core.membership import DelayableMembership, Members, Membership, SharedState
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.elastic.channel import Transfers
 from geartrain.elastic.client import Client
@@ -31,6 +31,7 @@ from geartrain.elastic.group import ElasticGroup
 from geartrain.elastic.invite import Invite
 from geartrain.elastic.monitor import WatchedExchange
 from geartrain.elastic.participant import Participant
+from geartrain.elastic.protocol import StepAction
 from geartrain.elastic.replay import UpdateLog, copy_state, is_worth_replaying, replay_updates
 from geartrain.elastic.replica_summary import summarize_replica
 from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeSession
@@ -54,13 +55,15 @@ def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: 
 
 
 @dataclass(eq=False)
-class _NodeMembership(Membership):
+class _NodeMembership(DelayableMembership):
     """The rounds of one strategy.
 
     Attributes:
         purpose, weight: Those of the open round. They are kept while it is repeated.
         exchange: That of the open round, or None if it has only this node's workers.
         norms, is_void: See `Members`.
+        taken_report: With look-ahead, the loop's report from the start of the round. Otherwise None.
+        step: The `Acknowledgement.step` of that round.
     """
 
     node: JobNode
@@ -71,6 +74,26 @@ class _NodeMembership(Membership):
     exchange: WatchedExchange | None = None
     norms: UpdateNorms = field(default_factory=UpdateNorms)
     is_void: bool = False
+    taken_report: Report | None = None
+    step: int = 0
+    must_wait: bool = False
+    is_skipped: bool = False
+
+    @property
+    def hooks(self) -> StepHooks | None:
+        return self.shared_state if isinstance(self.shared_state, StepHooks) else None
+
+    @property
+    def look_ahead(self) -> LooksAhead | None:
+        return None if self.hooks is None else self.hooks.look_ahead
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether `delay_round` was called for a round that has yet to be completed."""
+        return self.purpose is not None and self.taken_report is not None and self.taken_report.is_delayed
+
+    def delay_round(self) -> Callable[[bool], None]:
+        return self.node.delay_round(self)
 
     def start_round(self) -> Members:
         return self.node.start_round(self)
@@ -102,6 +125,7 @@ class JobNode(NodeSession):
         self._awaits_share = False  # since it has downloaded the state
         self._requested_standby_steps = 0
         self._own_failures = 0
+        self._postponed_failure: str | None = None  # see `leave`
         self._final_tensors: dict[str, Tensor] = {}
 
     # --- before training ----------------------------------------------------------------------------------------------
@@ -167,7 +191,11 @@ class JobNode(NodeSession):
     def begin_step(self) -> Assignment | None:
         if self._is_in_step:
             return self._assignment
-        if self._has_all_steps() or not self._synchronize() or self._has_all_steps():
+        if self._has_all_steps():
+            return None
+        if self._has_delayed_round:
+            self._continue_during_round()
+        elif not self._synchronize() or self._has_all_steps():
             return None
         assert self.record is not None, "this node is a member"
         step = self._loop.step
@@ -179,6 +207,18 @@ class JobNode(NodeSession):
             self._awaits_share = False
         self._is_in_step = True
         return self._assignment
+
+    @property
+    def _has_delayed_round(self) -> bool:
+        return any(membership.is_delayed for membership in self._memberships)
+
+    def _continue_during_round(self) -> None:
+        """Keep the record of the open round, whose commit changes nothing before the step after this one."""
+        assert self.record is not None, "this node is a member"
+        self.record = self.record.at_step(self._loop.step)
+        if self.is_main:
+            decision, _, _ = self._share_decision(lambda: self._with_uploads("train"), is_leaving=False)
+            self._serve_state(decision)
 
     def planned_share(self, step: int) -> range:
         return range(0) if self.record is None else self.record.share(self.id, step)
@@ -198,11 +238,17 @@ class JobNode(NodeSession):
         self._note_step()
         if self.has_left:
             return
-        requests = self._workers.share([self._leave_time < math.inf, self._leave_failure])
+        requests = self._workers.share([self._leave_time < math.inf, self._leave_failure or self._postponed_failure])
         if any(is_leaving for is_leaving, _ in requests):
-            self._complete_open_round()
+            self._complete_updates()
             # Before the loop saves, which the others need not wait for.
             self._leave_job(next((failure for _, failure in requests if failure is not None), None))
+
+    def leave(self, failure: str | None = None) -> None:
+        if failure is not None and self._has_delayed_round:  # That round is from before the error, and so is sound.
+            self._postponed_failure = self._postponed_failure or failure
+            failure = None
+        super().leave(failure)
 
     def _note_step(self) -> None:
         if self._protocol is not None:
@@ -228,9 +274,12 @@ class JobNode(NodeSession):
                     if is_joining:
                         self._load_local_position()
                     return True
-                if self._open is not None:  # the state is neither sent nor replaced in the middle of a round
-                    self._complete_open_round()
-                elif decision.action == "end":
+                # The state is neither sent nor replaced in the middle of a round, nor before its mean is applied.
+                has_open_round = self._open is not None
+                self._complete_updates()
+                if has_open_round:
+                    continue
+                if decision.action == "end":
                     self._end_job()
                 elif decision.action == "quit":
                     self._leave_job(None)
@@ -251,6 +300,11 @@ class JobNode(NodeSession):
         action = coordinator.poll_step(is_finishing=self._is_finishing)
         if action not in ("train", "pause") or (action == "pause" and self._open is not None):
             return NodeDecision(action=action)
+        return self._with_uploads(action)
+
+    def _with_uploads(self, action: StepAction) -> NodeDecision:
+        coordinator = self._protocol
+        assert isinstance(coordinator, Coordinator), "this is the first worker of the main node"
         routes = self._catch_up.plan_uploads(
             coordinator.latest, coordinator.waiting_nodes(), is_paused=action == "pause"
         )
@@ -401,9 +455,15 @@ class JobNode(NodeSession):
             membership.weight = 0.0
             if self._assignment is not None and not self._awaits_share:
                 membership.weight = self._loop.round_weight(self._assignment)
+            membership.taken_report = None
+            if membership.look_ahead is not None:
+                report = self._loop.take_report()
+                membership.taken_report = report.replace(standby_steps=self._requested_standby_steps)
+                membership.step = self._step_of_commit
+                membership.is_skipped = report.has_overflow
 
         share = None
-        repeats_steps = self.record is not None and self.record.spec.repeats_steps
+        repeats_steps = self.record is not None and self.record.spec.repeats_steps and membership.look_ahead is None
         if self._is_in_step and self._assignment is not None and repeats_steps:
             share = range(self._assignment.start, self._assignment.stop)
         record = self._open_round(membership.purpose, share)
@@ -412,6 +472,7 @@ class JobNode(NodeSession):
             self._is_in_step = False
             raise RepeatStep
         self._open = membership
+        membership.must_wait = record is None or _precedes_pause(record)
         if record is None:
             is_void = membership.is_void
             return replace(membership.local, rejoined=is_void, is_void=is_void, norms=membership.norms)
@@ -419,6 +480,7 @@ class JobNode(NodeSession):
         membership.exchange, members = self._open_round_exchange(record, membership.purpose)
         member = record.member(self.id)
         assert member is not None, "only members open rounds"
+        membership.must_wait = membership.must_wait or members.group.size() == 1
         return replace(members, rejoined=member.is_muted, node_share=membership.weight, norms=membership.norms)
 
     def finish_round(self, membership: _NodeMembership, succeeded: bool) -> bool:
@@ -433,31 +495,71 @@ class JobNode(NodeSession):
                 raise RunError(f"an exchange among this node's own workers has failed in step {self._loop.step + 1}")
             if not membership.is_void and not all(self._workers.share(membership.norms.are_finite())):
                 membership.is_void = True
-                self._loop.skip_update()
+                membership.is_skipped = True
+                if membership.taken_report is None:
+                    self._loop.skip_update()
                 return False
         elif is_abandoned:
             self._close_exchange(exchange)
             return False
-        elif self._finish_exchange(exchange, self._report(membership, exchange) if succeeded else None):
-            assert self.record is not None, "the round was committed"
-            self.rounds_by_num_nodes[exchange.num_nodes] += 1
-            self._loop.on_commit(self.record)
-        else:
+        elif not self._commit_round(membership, exchange, succeeded):
             return False
         membership.purpose = None
+        if self._postponed_failure is not None:
+            self.leave(self._postponed_failure)
         return True
 
-    def _report(self, membership: _NodeMembership, exchange: WatchedExchange) -> Report:
-        """Return this worker's part of the acknowledgement of a strategy's round."""
-        hooks = membership.shared_state
-        replica = None
-        if exchange.num_nodes > 1 and isinstance(hooks, StepHooks):
-            replica = summarize_replica(hooks.replica_tensors(), exchange.name, hooks.steps_per_round)
-        return self._loop.report().replace(
-            update_norm=membership.norms.contribution_norm(),
-            is_result_finite=membership.norms.is_result_finite(),
-            replica=replica,
-        )
+    def _commit_round(self, membership: _NodeMembership, exchange: WatchedExchange, succeeded: bool) -> bool:
+        report = None
+        if succeeded:
+            report = membership.taken_report or self._loop.report()
+            if not report.is_delayed:
+                report = report.replace(replica=self._summarize_replica(membership, exchange))
+            report = _with_norms(report, membership.norms)
+        step = None if membership.taken_report is None else membership.step
+        if not self._finish_exchange(exchange, report, step=step):
+            return False
+        assert self.record is not None, "the round was committed"
+        self.rounds_by_num_nodes[exchange.num_nodes] += 1
+        membership.is_skipped = self.record.is_update_skipped
+        if membership.taken_report is None:
+            self._loop.on_commit(self.record)
+        else:
+            self._loop.on_taken_commit(self.record)
+        return True
+
+    def _summarize_replica(self, membership: _NodeMembership, exchange: WatchedExchange) -> ReplicaSummary | None:
+        hooks = membership.hooks
+        if exchange.num_nodes == 1 or hooks is None or not (tensors := hooks.replica_tensors()):
+            return None
+        assert membership.purpose is not None, "the round is open"
+        return summarize_replica(tensors, membership.purpose, hooks.steps_per_round)
+
+    def delay_round(self, membership: _NodeMembership) -> Callable[[bool], None]:
+        """See `DelayableMembership.delay_round`."""
+        exchange = membership.exchange
+        assert exchange is not None and membership.taken_report is not None, "otherwise the round must wait"
+        replica = self._summarize_replica(membership, exchange)
+        membership.taken_report = membership.taken_report.replace(is_delayed=True, replica=replica)
+        return partial(self._acknowledge, exchange, membership.taken_report, membership.norms, membership.step)
+
+    def _acknowledge(
+        self, exchange: WatchedExchange, report: Report, norms: UpdateNorms, step: int, succeeded: bool
+    ) -> None:
+        """Get a round committed from a background task. This changes nothing here, since `finish_round` follows."""
+        if not succeeded:
+            self._monitor.abort(exchange, "it has raised an error on this node")
+        text = _with_norms(report, norms).encode().decode() if succeeded else None
+        try:
+            texts = self._background_workers.share(text)
+        except RuntimeError:  # another worker has ended, which the training thread reports
+            return
+        protocol = self._protocol
+        if protocol is None or None in texts:
+            return
+        merged = merge_reports([Report.model_validate_json(text) for text in texts], self._shards)
+        while not protocol.acknowledge(merged, step) and self._leave_time == math.inf:
+            self._transport.wait(POLL_SECONDS)
 
     def all_gather(self, value: Any) -> list[Any] | None:
         self._complete_open_round()
@@ -511,6 +613,13 @@ class JobNode(NodeSession):
             self._abandon_round()
         self._open = None
 
+    def _complete_updates(self) -> None:
+        """Complete the open round, and with look-ahead apply its mean."""
+        self._complete_open_round()
+        for membership in self._memberships:
+            if membership.look_ahead is not None:
+                membership.look_ahead.apply_last_mean()
+
     def _abandon_round(self) -> None:
         if self._protocol is not None:
             self._protocol.abandon_round()
@@ -525,7 +634,9 @@ class JobNode(NodeSession):
     def _open_round_exchange(self, record: JobRecord, purpose: str) -> tuple[WatchedExchange, Members]:
         return self._open_exchange(_digest([record.round_id, purpose]), record)
 
-    def _finish_exchange(self, exchange: WatchedExchange, report: Report | None, *, ends_job: bool = False) -> bool:
+    def _finish_exchange(
+        self, exchange: WatchedExchange, report: Report | None, *, step: int | None = None, ends_job: bool = False
+    ) -> bool:
         """Return whether the round was committed. `report` is None if the exchange has failed on this worker."""
         is_own_failure = report is None and not exchange.group.is_aborted_externally
         if self._leave_failure is not None:
@@ -536,7 +647,7 @@ class JobNode(NodeSession):
         is_committed = False
         if all(text is not None for text, _ in outcomes):
             reports = [Report.model_validate_json(text) for text, _ in outcomes]
-            is_committed = self._commit(merge_reports(reports, self._shards), ends_job=ends_job)
+            is_committed = self._commit(merge_reports(reports, self._shards), step=step, ends_job=ends_job)
         else:
             self._abandon_round()
 
@@ -552,11 +663,17 @@ class JobNode(NodeSession):
             self._leave_job(f"{self._own_failures} exchanges in a row have raised an error on this node{cause}")
         return is_committed
 
-    def _commit(self, report: Report, *, ends_job: bool = False) -> bool:
+    @property
+    def _step_of_commit(self) -> int:
+        return self._loop.step + 1 if self._is_in_step else self._loop.step
+
+    def _commit(self, report: Report, *, step: int | None = None, ends_job: bool = False) -> bool:
+        """Acknowledge the open round, and return whether it was committed. A taken report comes with its `step`."""
         if self.has_left:
             return False
-        step = self._loop.step + 1 if self._is_in_step else self._loop.step
-        report = report.replace(standby_steps=self._requested_standby_steps)
+        if step is None:
+            step = self._step_of_commit
+            report = report.replace(standby_steps=self._requested_standby_steps)
         decision = self._decide(lambda: NodeDecision(action=self._rounds.poll_commit(report, step, ends_job=ends_job)))
         return decision.action == "apply"
 
@@ -605,7 +722,7 @@ class JobNode(NodeSession):
 
     def close(self, error: str | None = None) -> None:
         if self._protocol is not None:  # first, so that the others do not repeat the round with this node
-            self._protocol.leave(error or self._leave_failure)
+            self._protocol.leave(error or self._leave_failure or self._postponed_failure)
         for membership in self._memberships:
             if membership.exchange is not None:
                 membership.exchange.group.abort("a member has left")
@@ -613,6 +730,16 @@ class JobNode(NodeSession):
         super().close(error)
         self._memberships = ()
         self._final_tensors = {}
+
+
+def _precedes_pause(record: JobRecord) -> bool:
+    """Return whether the members must stop after the round of `record`, so that some can join or leave."""
+    has_leaving_member = any(member.id in record.standby for member in record.members)
+    return record.pause_step is not None or has_leaving_member or record.has_ended
+
+
+def _with_norms(report: Report, norms: UpdateNorms) -> Report:
+    return report.replace(update_norm=norms.contribution_norm(), is_result_finite=norms.is_result_finite())
 
 
 def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:

@@ -96,7 +96,7 @@ class Participant(RoundProtocol):
             # A node that has completed a delayed round early must first reach the step in which the others did.
             if record.pause_step is not None and self.step >= record.pause_step:
                 return "pause"
-            if self.node.id in record.standby and self.step >= record.step and not is_finishing:
+            if self.node.id in record.standby and self.step >= record.open_step and not is_finishing:
                 return "stand by"
             return "train"
 
@@ -162,9 +162,15 @@ class Participant(RoundProtocol):
                 return "apply"
             if record.round_id != opened.id:
                 return "discard"
-            if opened.acknowledgement is None:
-                self._announce(round=opened.replace(acknowledgement=Acknowledgement(step=step, report=report)))
+            self.acknowledge(report, step)
             return "wait"
+
+    def acknowledge(self, report: Report, step: int) -> bool:
+        with self._lock:
+            opened = self._presence.round
+            if opened is not None and opened.acknowledgement is None:
+                self._announce(round=opened.replace(acknowledgement=Acknowledgement(step=step, report=report)))
+            return True
 
     def abandon_round(self) -> None:
         with self._lock:

@@ -6,6 +6,8 @@ is lost or repeated needs no special care.
 
     round       Each record names one round. Its members exchange their updates and acknowledge the result. The main
                 node then commits it, by publishing the record of the next state. Only then do they apply the result.
+    look-ahead  Members may acknowledge a round while they compute the next step. What that commit decides, such as
+                shares or a pause, then applies a step later. Before a pause, they all wait for their round.
     failure     Any other change of the members draws a new round ID, so that the open round can no longer be committed.
     joining     A commit lists the waiting nodes as `joining`. The members pause before their next step, until each of
                 those has downloaded the state from the main node, or has failed.
@@ -130,6 +132,10 @@ class RoundProtocol(ABC):
     @abstractmethod
     def poll_commit(self, report: Report, step: int, *, ends_job: bool = False) -> CommitAction:
         """Acknowledge the result of the open round, and return what to do with it. See `Acknowledgement`."""
+
+    @abstractmethod
+    def acknowledge(self, report: Report, step: int) -> bool:
+        """Do this node's part of `poll_commit` ahead of time, and return whether it is done. This never raises."""
 
     @abstractmethod
     def abandon_round(self) -> None:

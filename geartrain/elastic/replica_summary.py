@@ -16,14 +16,14 @@ VALUES_PER_STEP = 2**22
 
 
 @torch.no_grad()
-def summarize_replica(tensors: Sequence[Tensor], round_id: str, num_steps: int) -> ReplicaSummary:
+def summarize_replica(tensors: Sequence[Tensor], round_name: str, num_steps: int) -> ReplicaSummary:
     """Project the tensors, or if they are too large for a round of `num_steps`, a slice of each that the round draws.
 
     A difference that is spread over a tensor shows at once. One in a single value shows once its slice is drawn.
     """
     num_values = sum(tensor.numel() for tensor in tensors)
     num_slices = max(1, math.ceil(num_values / (VALUES_PER_STEP * num_steps)))
-    index = zlib.crc32(round_id.encode()) % num_slices
+    index = zlib.crc32(round_name.encode()) % num_slices
     slices = []
     for tensor in tensors:
         start = tensor.numel() * index // num_slices

@@ -140,7 +140,8 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
 
     members = tuple(_with_capacity(member, reports[member.id]) for member in record.members)
     record = _with_throughput(record, step - record.step, samples, now)
-    record = record.replace(members=members, local_positions=positions)
+    is_delayed = any(report.is_delayed for report in reports.values())
+    record = record.replace(members=members, local_positions=positions, is_delayed=is_delayed)
     return record.replace(step=step, time=now, samples=record.samples + samples).at_step(step)
 
 
@@ -168,16 +169,16 @@ def _with_throughput(record: JobRecord, steps: int, samples: int, now: float) ->
 
 
 def assign_shares(record: JobRecord) -> JobRecord:
-    """Return the record with the global batch divided anew among its members, from its step on."""
+    """Return the record with the global batch divided anew among its members, from its open step on."""
     if record.spec.batch is None:
         return record
-    return _with_next_shares(record, _best_shares(record), record.step).at_step(record.step)
+    return _with_next_shares(record, _best_shares(record), record.open_step).at_step(record.step)
 
 
 def after_removal(record: JobRecord) -> JobRecord:
     """Divide the batch again without a lost or muted member, unless the others cannot repeat their step."""
     is_anyone_training = any(member.share for member in record.members)
-    if record.spec.repeats_steps or not is_anyone_training:
+    if (record.spec.repeats_steps and not record.is_delayed) or not is_anyone_training:
         return assign_shares(record)
     return record
 
@@ -198,7 +199,7 @@ def balance_shares(record: JobRecord) -> JobRecord:
     if speedup < _URGENT_SPEEDUP and record.step - since < _SUSTAINED_STEPS:
         return record.replace(imbalanced_since=since)
     prefetch_steps = max(member.prefetch_steps for member in record.members)
-    first_step = record.step + prefetch_steps + 1 if prefetch_steps else record.step
+    first_step = record.open_step + prefetch_steps + 1 if prefetch_steps else record.open_step
     return _with_next_shares(record, shares, first_step).at_step(record.step)
 
 

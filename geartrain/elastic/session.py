@@ -97,6 +97,7 @@ class NodeSession(ElasticNode):
         self._timeout = timeout
         self._min_nodes = min_nodes
         self._workers = NodeWorkers(ctx)
+        self._background_workers = NodeWorkers(ctx)  # for the task that acknowledges a delayed round
         shared = self._workers.share([secrets.randbits(31), random_id(), is_main])
         self.seed, self._launch_id, _ = shared[0]
         if any(worker_is_main != is_main for _, _, worker_is_main in shared):

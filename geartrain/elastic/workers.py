@@ -54,6 +54,7 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
             sums[name] += value
     return reports[0].replace(
         sums=dict(sums),
+        is_delayed=any(report.is_delayed for report in reports),
         has_skipped=any(report.has_skipped for report in reports),
         samples=sum(report.samples for report in reports),
         compute_seconds=max(report.compute_seconds for report in reports),

@@ -419,8 +419,7 @@ class DDPHooks(GradientSyncHooks):
     def shared_state_dict(self) -> dict[str, Any]:
         """See `SharedState`."""
         state = {
-            "model": dict(self._loop.model.state_dict()),
-            "optimizer": _optimizer_state_as_lists(self._loop.optimizer),
+            **model_and_optimizer_state(self._loop),
             "codec": self._reducer.shared_state_dict(),
             "momentum": self._momentum.sums if self._momentum else [],
         }
@@ -432,8 +431,7 @@ class DDPHooks(GradientSyncHooks):
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         if self._sparse_rows is not None:
             self._sparse_rows.unpack_optimizer_state(state)
-        self._loop.model.load_state_dict(state["model"])
-        _load_optimizer_state_from_lists(self._loop.optimizer, state["optimizer"])
+        load_model_and_optimizer(self._loop, state)
         self._reducer.load_shared_state_dict(state["codec"])
         self._reducer.clear_residuals()  # They belong to older weights.
         if self._momentum is not None:
@@ -486,6 +484,17 @@ class ExchangeState(BucketExchange):
         self._reducer.load_state_dict({**state, "residuals": residuals["reducer"]})
         for tensor, saved in zip(self._velocities + self._sums, residuals["velocities"] + state["sums"], strict=True):
             tensor.copy_(saved)
+
+
+def model_and_optimizer_state(loop: TrainingLoop) -> dict[str, Any]:
+    """Return the part of a `SharedState` that every exchange of gradients has."""
+    return {"model": dict(loop.model.state_dict()), "optimizer": _optimizer_state_as_lists(loop.optimizer)}
+
+
+def load_model_and_optimizer(loop: TrainingLoop, state: dict[str, Any]) -> None:
+    """Restore the result of `model_and_optimizer_state`."""
+    loop.model.load_state_dict(state["model"])
+    _load_optimizer_state_from_lists(loop.optimizer, state["optimizer"])
 
 
 def _optimizer_state_as_lists(optimizer: Optimizer) -> dict[str, Any]:

@@ -29,6 +29,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer, bucket_specs
@@ -40,7 +41,7 @@ from geartrain.common.torch_compat import scale_tensors_in_place
 from geartrain.common.torch_compat.optimizer_steps import preserved_versions, step_without_hooks
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides, step_optimizer
-from geartrain.core.gradients.buckets import bucket_layouts, clear_unused_gradients, trainable_parameters
+from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts, clear_unused_gradients, trainable_parameters
 from geartrain.core.gradients.finite import is_finite
 from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop, WorkerGroups
 from geartrain.core.membership import Members
@@ -78,14 +79,15 @@ class StepSettings:
         unused: The indices of the parameters that had no gradient on this worker.
         options: Those of each optimizer. Empty until it has stepped.
         clips: In a user's loop. A task clips by itself.
-        has_overflowed: Whether a task's float16 gradients have overflowed on any worker.
+        is_skipped: Whether all workers leave out its update, as after a float16 overflow. On a fixed cluster, a user's
+            scaler finds that out by itself.
     """
 
     loss_scale: float
     unused: list[int]
     options: list[GroupOptions]
     clips: list[Clip] = field(default_factory=list)
-    has_overflowed: bool = False
+    is_skipped: bool = False
 
 
 class _Spare(enum.Enum):
@@ -135,30 +137,46 @@ class LookAheadHooks(StepHooks):
         self.is_blocking = False
         self.is_updating = False
 
-        layouts = bucket_layouts(self.parameters, bucket_size)
+        self._layouts: Sequence[BucketLayout] = bucket_layouts(self.parameters, bucket_size)
         bucket_numel = None
         if may_offload:
-            bucket_numel = offload_bucket_numel(sum(layout.numel for layout in layouts))
+            bucket_numel = offload_bucket_numel(sum(layout.numel for layout in self._layouts))
         if bucket_numel is None:
-            self._reducer = Reducer(parts, ctx, bucket_specs(layouts), background=True)
+            self._reducer = Reducer(parts, ctx, self._bucket_specs(), background=True)
         else:
             from geartrain.comm.exchange.offloaded_reducer import OffloadedReducer
 
-            layouts = offloaded_layouts(layouts, bucket_size, bucket_numel)
+            self._layouts = offloaded_layouts(self._layouts, bucket_size, bucket_numel)
             self._reducer = OffloadedReducer(
-                parts, ctx, bucket_specs(layouts), bucket_numel=bucket_numel, values_on_host=True, background=True
+                parts, ctx, self._bucket_specs(), bucket_numel=bucket_numel, values_on_host=True, background=True
             )
         self._exchange_state = ExchangeState(self._reducer, None, is_saved=not parts.is_lossless)
-        # On a group of their own, so that the loop's collectives do not queue behind the gradients in flight.
-        group = ctx.workers if parts.exchange.uses_server else new_worker_group(ctx)
-        self._members = Members(group=group, nodes=ctx.nodes[: ctx.num_workers])
 
-        self._buckets = [layout.parameters for layout in layouts]
-        self._exchanged = ModelBuffer(layouts, is_on_host=bucket_numel is not None)
-        self._spare = ModelBuffer(layouts, is_on_host=bucket_numel is not None)
+        self._is_on_host = bucket_numel is not None
+        self._free_buffers()
         self._spare_content = _Spare.NOTHING
         self._in_flight: StepSettings | None = None  # the step whose mean `_exchanged` will hold
         self._expects_pause = False
+        self._connect(ctx)
+
+    def _bucket_specs(self) -> list[BucketSpec]:
+        return bucket_specs(self._layouts)
+
+    def _connect(self, ctx: Context) -> None:
+        """Prepare the exchanges with the other workers."""
+        # On a group of their own, so that the loop's collectives do not queue behind the gradients in flight.
+        group = ctx.workers if self._parts.exchange.uses_server else new_worker_group(ctx)
+        self._members = Members(group=group, nodes=ctx.nodes[: ctx.num_workers])
+        self._allocate_buffers()
+
+    def _allocate_buffers(self) -> None:
+        if not self._exchanged.flats:
+            self._exchanged = ModelBuffer(self._layouts, is_on_host=self._is_on_host)
+            self._spare = ModelBuffer(self._layouts, is_on_host=self._is_on_host)
+
+    def _free_buffers(self) -> None:
+        self._exchanged: ModelBuffer = ModelBuffer([], is_on_host=False)
+        self._spare: ModelBuffer = self._exchanged
 
     @property
     def look_ahead(self) -> LookAheadHooks:
@@ -210,10 +228,9 @@ class LookAheadHooks(StepHooks):
             if not self._prepare_gradients(step, step.loss_scale):
                 return
             gradients = {parameter: parameter.grad for parameter in self.parameters}
-            for parameter in self.parameters:
-                parameter.grad = None
+            self._clear_gradients()
             # Bucket by bucket, so that only a part of the weights and of the optimizer's state exists twice.
-            buckets = self._buckets
+            buckets = [layout.parameters for layout in self._layouts]
             if not all(allows_partial_steps(optimizer) for optimizer in self.optimizers):
                 buckets = [tuple(self.parameters)]
             for bucket in buckets:
@@ -254,9 +271,9 @@ class LookAheadHooks(StepHooks):
 
     def _prepare_gradients(self, step: StepSettings, loss_scale: float = 1.0) -> bool:
         """Treat `.grad` as the loop treats it between backward and the update. Return whether that takes place."""
+        if step.is_skipped:
+            return False
         if isinstance(self._loop, TaskLoop):
-            if step.has_overflowed:
-                return False
             clear_unused_gradients([self.parameters[index] for index in step.unused])
             self._loop.clip_gradients()
             return True
@@ -289,22 +306,31 @@ class LookAheadHooks(StepHooks):
         """See `LooksAhead`."""
         self._expects_pause = True
 
+    def _clear_gradients(self) -> None:
+        for parameter in self.parameters:
+            parameter.grad = None
+
+    def _new_step(self, unused: list[int]) -> StepSettings:
+        return StepSettings(loss_scale=self._loop.loss_scale(), unused=unused, options=[[] for _ in self.optimizers])
+
     @torch.no_grad()
     def after_backward(self) -> None:
         self._forget_provisional_weights()
+        self._exchange_gradients(self._loop.batch_weight())
+
+    def _start_exchange(self, step: StepSettings, weight: float) -> None:
+        for index, flat in enumerate(self._exchanged.flats):
+            self._reducer.start(index, flat, weight, self._members, applied_weight=step.loss_scale)
+
+    def _exchange_gradients(self, weight: float) -> None:
+        """Send this step's gradients, and replace them by the mean that is due."""
         previous = self._in_flight
-        self.current = StepSettings(
-            loss_scale=self._loop.loss_scale(),
-            unused=[index for index, parameter in enumerate(self.parameters) if parameter.grad is None],
-            options=[[] for _ in self.optimizers],
-        )
+        self.current = self._new_step([index for index, each in enumerate(self.parameters) if each.grad is None])
         self._spare.copy_from_gradients()
         self.wait_for_transfers()
         # Start before anything else, so that the link is idle for as short a time as possible.
         self._exchanged, self._spare = self._spare, self._exchanged
-        weight = self._loop.batch_weight()
-        for index, flat in enumerate(self._exchanged.flats):
-            self._reducer.start(index, flat, weight, self._members, applied_weight=self.current.loss_scale)
+        self._start_exchange(self.current, weight)
 
         if self._expects_pause or self.is_blocking:
             self._wait_for_own_mean(previous)
@@ -320,12 +346,11 @@ class LookAheadHooks(StepHooks):
             scale_tensors_in_place(gradients, self.current.loss_scale)
 
     def _wait_for_own_mean(self, previous: StepSettings | None) -> None:
-        for parameter in self.parameters:
-            parameter.grad = None
+        self._clear_gradients()
         if previous is not None and not self.is_blocking:
             self._apply_mean(self._spare, previous)
         self.wait_for_transfers()
-        if previous is not None and self.is_blocking:
+        if previous is not None and self.is_blocking and not previous.is_skipped:
             # Only the loop knows how to treat a mean; see `LookAheadLoop`. So it gets the last two in one step.
             for flat, earlier in zip(self._exchanged.flats, self._spare.flats, strict=True):
                 flat.add_(earlier)
@@ -337,11 +362,14 @@ class LookAheadHooks(StepHooks):
         self._in_flight = None
         self.due = self.current
 
+    def before_step(self) -> None:
+        if isinstance(self._loop, TaskLoop) and self.current is not None:
+            self.current.is_skipped = self._loop.has_overflowed()
+
     def step(self, optimizer_step: Callable[[], Any]) -> None:
         assert isinstance(self._loop, TaskLoop), "a user's loop steps by itself"
         assert self.current is not None, "backward has ended"
         optimizer = self._loop.optimizer
-        self.current.has_overflowed = self._loop.has_overflowed()
         if self.due is not None and self._prepare_gradients(self.due):
             with earlier_options(optimizer, self.due.options[0]):
                 step_optimizer(optimizer)
@@ -352,7 +380,7 @@ class LookAheadHooks(StepHooks):
         self.due = None
 
     def apply_last_mean(self) -> None:
-        """Wait for the mean in flight and apply it, unless the loop is between a backward pass and its update."""
+        """See `LooksAhead`."""
         if self.current is not None:
             return
         self._forget_provisional_weights()
@@ -409,6 +437,7 @@ class LookAheadHooks(StepHooks):
         if "step" in saved:
             clips = [Clip(**clip) for clip in saved["step"]["clips"]]
             self._in_flight = StepSettings(**{**saved["step"], "clips": clips})
+            self._allocate_buffers()
             self._exchanged.load_flats(saved["mean"])
             self._spare.load_flats(saved["spare"])
             self._spare_content = _Spare(saved["spare_content"])

@@ -82,7 +82,8 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             and no delay.
         delay: 0, or 1: exchange the gradients during the whole next step, and apply them at its end. `ddp` looks
             ahead meanwhile, which takes a second optimizer step. Presets use the stale gradients, which halves the
-            highest stable learning rate. Both take two more copies of the gradients. A lost worker ends the run.
+            highest stable learning rate. Both take two more copies of the gradients. Only `ddp` in an elastic job
+            survives a lost node, whose samples of up to two steps are then dropped.
         offload_state: with a codec, a `bucket_size` and over 4 million trained parameters, keep residuals in host
             memory, and exchange one bucket at a time, splitting large tensors. That needs under 2 bytes of device
             memory per parameter, but adds copies and latency.
@@ -178,8 +179,8 @@ class DDP(ExchangeOptions, WholeModelStrategy):
 
     @property
     def supports_elastic(self) -> bool:
-        # A server belongs to one launch, and delayed gradients to the workers of the step before.
-        return self.exchange != "server" and not self.delay
+        # A server belongs to one launch, and the stale gradients of a preset to the workers of the step before.
+        return self.exchange != "server" and (self.looks_ahead or not self.delay)
 
     @property
     def needs_dense_gradients(self) -> bool:
@@ -225,6 +226,10 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         parts = self.exchange_parts
         momentum_correction = self.momentum_correction
         is_alone = ctx.num_workers == 1 and not ctx.members_can_change
+        if self.looks_ahead and ctx.elastic is not None:
+            from geartrain.comm.gradients.elastic_look_ahead import ElasticLookAheadHooks
+
+            return ElasticLookAheadHooks(parts, ctx, loop, bucket_size=self.bucket_size, may_offload=self.may_offload)
         if self.looks_ahead and not is_alone:
             from geartrain.comm.gradients.look_ahead import LookAheadHooks
 

@@ -37,6 +37,7 @@ class JobSettings:
     seed: int
     evaluate_every: int
     evaluate_last_step: bool
+    checkpoint_every: int
 
     @classmethod
     def of(cls, spec: JobSpec) -> JobSettings:

@@ -65,6 +65,7 @@ def describe_job(
         seed=ctx.seed,
         evaluate_every=reporter.targets.evaluate_every,
         evaluate_last_step=reporter.targets.evaluate_last_step,
+        checkpoint_every=0 if reporter.checkpoints is None else reporter.checkpoints.every,
     )
     return JobSpec(
         name=task.name,
@@ -271,6 +272,10 @@ class ElasticWorkSource(WorkSource):
         self._reporter.set_schedule(spec.steps, settings.evaluate_every, settings.evaluate_last_step)
         if spec.microbatch is not None:
             self._splitter.check_unit(spec.microbatch)
+        look_ahead = self._worker.step_hooks.look_ahead
+        is_saved = settings.checkpoint_every > 0 and (self._assignment.step + 1) % settings.checkpoint_every == 0
+        if look_ahead is not None and is_saved:  # only the main node saves, but all must take the same updates
+            look_ahead.expect_pause()
 
     def _weigh_local_data(self, record: JobRecord) -> None:
         """A share is a whole number of samples, but local data must count exactly by its size."""

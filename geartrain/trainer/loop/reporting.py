@@ -93,7 +93,7 @@ class StepReporter:
     ) -> None:
         self._steps = training.steps
         self._peak_samples_per_second = logging.peak_samples_per_second
-        self._checkpoints = checkpoints
+        self.checkpoints = checkpoints
         self._ctx = ctx
         self._worker = worker
         self.targets = targets or StoppingTargets()
@@ -165,7 +165,7 @@ class StepReporter:
                 self._callbacks.on_start(first_step)
 
     def _open_agreement(self) -> StepAgreement:
-        checkpoints = self._checkpoints
+        checkpoints = self.checkpoints
         interval = checkpoints.every_seconds if checkpoints else 0.0
         saves_on_preemption = checkpoints is not None and checkpoints.on_preemption
         stops_on_signal = saves_on_preemption or not self._ctx.node_role.owns_run

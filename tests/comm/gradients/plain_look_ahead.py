@@ -9,7 +9,8 @@ def train(model, optimizers, schedulers, steps, *, loss, clip=lambda model: None
     """Return the shared weights after each step.
 
     Args:
-        steps: For each step, each worker's share of the batch and its samples.
+        steps: For each step, each worker's share of the batch and its samples, in a list or by the worker's name.
+            A worker that had none in the step before takes no provisional step.
         loss: Takes the model and such samples.
         pauses: The indices of the steps that wait for their own mean. The last one always does.
     """
@@ -17,7 +18,7 @@ def train(model, optimizers, schedulers, steps, *, loss, clip=lambda model: None
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
 
     def update(gradients, rates):
-        if not all(gradient.isfinite().all() for gradient in gradients):
+        if not gradients or not all(gradient.isfinite().all() for gradient in gradients):
             return
         current = [group["lr"] for group in groups]
         for group, rate in zip(groups, rates, strict=True):
@@ -35,20 +36,21 @@ def train(model, optimizers, schedulers, steps, *, loss, clip=lambda model: None
     history = []
     in_flight = None
     for step, workers in enumerate(steps):
-        own = []
-        for rank, (_, samples) in enumerate(workers):
+        workers = workers if isinstance(workers, dict) else dict(enumerate(workers))
+        own = {}
+        for rank, (_, samples) in workers.items():
             weights = [parameter.detach().clone() for parameter in parameters]
             states = [copy.deepcopy(optimizer.state_dict()) for optimizer in optimizers]
-            if in_flight is not None:
+            if in_flight is not None and rank in in_flight["own"]:
                 update(in_flight["own"][rank], in_flight["rates"])
-            own.append(torch.autograd.grad(loss(model, samples), parameters))
+            own[rank] = torch.autograd.grad(loss(model, samples), parameters)
             for parameter, values in zip(parameters, weights, strict=True):
                 parameter.data.copy_(values)
             for optimizer, state in zip(optimizers, states, strict=True):
                 optimizer.load_state_dict(state)
             groups[:] = [group for optimizer in optimizers for group in optimizer.param_groups]
-        shares = [share for share, _ in workers]
-        mean = [sum(share * x for share, x in zip(shares, xs, strict=True)) for xs in zip(*own, strict=True)]
+        shares = [share for share, _ in workers.values()]
+        mean = [sum(share * x for share, x in zip(shares, xs, strict=True)) for xs in zip(*own.values(), strict=True)]
         if in_flight is not None:
             update(in_flight["mean"], in_flight["rates"])
         in_flight = {"own": own, "mean": mean, "rates": [group["lr"] for group in groups]}

@@ -146,9 +146,9 @@ def test_the_link_is_hidden_behind_a_step_as_the_cost_model_predicts(ratio):
     assert cost.step_time == pytest.approx(seconds, rel=1e-3)
 
 
-def test_elastic_jobs_and_sharded_replicas_refuse_it():
+def test_sharded_replicas_refuse_it_and_elastic_jobs_refuse_stale_gradients():
     strategy = parse("ddp:delay=1")
-    assert not strategy.supports_elastic
+    assert not parse("pipe_sgd").supports_elastic
     with pytest.raises(StrategyError, match="shards"):
         check_supports_sharded_replicas(strategy)
     with pytest.raises(StrategyError, match="float16"):
