@@ -521,7 +521,8 @@ class JobNode(NodeSession):
             return False
         assert self.record is not None, "the round was committed"
         self.rounds_by_num_nodes[exchange.num_nodes] += 1
-        membership.is_skipped = self.record.is_update_skipped
+        is_empty = all(report.update_norm is None for report in self.record.reports.values())
+        membership.is_skipped = self.record.is_update_skipped or is_empty
         if membership.taken_report is None:
             self._loop.on_commit(self.record)
         else:

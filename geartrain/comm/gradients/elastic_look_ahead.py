@@ -134,10 +134,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
         norms = self._members.norms
         assert norms is not None, "an elastic job checks every update"
         gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
-        if weight == 0:
-            for gradient in gradients:
-                gradient.zero_()
-        elif gradients and not self._members.rejoined:
+        if gradients and weight != 0 and not self._members.rejoined:
             norms.add_contribution(tensor_norms(gradients))
             if self._loss_error is not None:
                 norms.add_contribution(self._loss_error)
