@@ -326,10 +326,15 @@ class Coordinator(RoundProtocol):
             record = rules.reload_after_skip(repair_drift(record, reports, self._clock()), reports)
             record = rules.assign_shares(record) if has_new_members else rules.balance_shares(record)
             record = self._with_joining(self._with_standby(record, reports), [NodeState.WAITING])
-        # With look-ahead, the members notice too few nodes only in a pause.
-        needs_pause = record.joining or (record.is_delayed and self._num_nodes() < self._min_nodes)
-        self._cancel_round(record.replace(pause_step=record.open_step if needs_pause else None))
+        self._cancel_round(record.replace(pause_step=record.open_step if self._needs_pause(record) else None))
         self.record = self.latest
+
+    def _needs_pause(self, record: JobRecord) -> bool:
+        if record.joining or not record.is_delayed:
+            return bool(record.joining)
+        # Members whose rounds are delayed never stop between two steps, unless they are told to.
+        has_leaving_member = any(member.id in record.standby for member in record.members)
+        return has_leaving_member or self._num_nodes() < self._min_nodes
 
     def _with_final_downloads(self, record: JobRecord) -> JobRecord:
         """End the job, and offer its model to every node that has accepted the job and does not hang."""

@@ -472,7 +472,7 @@ class JobNode(NodeSession):
             self._is_in_step = False
             raise RepeatStep
         self._open = membership
-        membership.must_wait = record is None or _precedes_pause(record)
+        membership.must_wait = True
         if record is None:
             is_void = membership.is_void
             return replace(membership.local, rejoined=is_void, is_void=is_void, norms=membership.norms)
@@ -480,7 +480,9 @@ class JobNode(NodeSession):
         membership.exchange, members = self._open_round_exchange(record, membership.purpose)
         member = record.member(self.id)
         assert member is not None, "only members open rounds"
-        membership.must_wait = membership.must_wait or members.group.size() == 1
+        # Only what the last commit has decided is the same for all members, whenever they open the round.
+        precedes_pause = record.is_delayed and record.pause_step is not None
+        membership.must_wait = precedes_pause or members.group.size() == 1
         return replace(members, rejoined=member.is_muted, node_share=membership.weight, norms=membership.norms)
 
     def finish_round(self, membership: _NodeMembership, succeeded: bool) -> bool:
@@ -731,12 +733,6 @@ class JobNode(NodeSession):
         super().close(error)
         self._memberships = ()
         self._final_tensors = {}
-
-
-def _precedes_pause(record: JobRecord) -> bool:
-    """Return whether the members must stop after the round of `record`, so that some can join or leave."""
-    has_leaving_member = any(member.id in record.standby for member in record.members)
-    return record.pause_step is not None or has_leaving_member or record.has_ended
 
 
 def _with_norms(report: Report, norms: UpdateNorms) -> Report:

@@ -122,6 +122,8 @@ class LookAheadHooks(StepHooks):
     """
 
     consumes_gradients = True
+    _exchanged: ModelBuffer  # both are empty until `_allocate_buffers`
+    _spare: ModelBuffer
 
     def __init__(
         self, parts: ExchangeParts, ctx: Context, loop: TrainingLoop, *, bucket_size: int | None, may_offload: bool
@@ -175,8 +177,8 @@ class LookAheadHooks(StepHooks):
             self._spare = ModelBuffer(self._layouts, is_on_host=self._is_on_host)
 
     def _free_buffers(self) -> None:
-        self._exchanged: ModelBuffer = ModelBuffer([], is_on_host=False)
-        self._spare: ModelBuffer = self._exchanged
+        self._exchanged = ModelBuffer([], is_on_host=False)
+        self._spare = self._exchanged
 
     @property
     def look_ahead(self) -> LookAheadHooks:
