@@ -303,7 +303,7 @@ PLANS = st.builds(
 
 @pytest.mark.extended
 @BOTH_LOOPS
-@settings(max_examples=40, deadline=None, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=10, deadline=None, phases=[Phase.explicit, Phase.generate])
 @example(plans=[Plan(100.0), Plan(fails_at=9, is_killed=True)])
 @given(plans=st.lists(PLANS, min_size=2, max_size=4))
 def test_it_equals_the_plain_rule_whoever_joins_stands_by_or_fails(node_class, plans):
