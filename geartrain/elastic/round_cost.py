@@ -30,8 +30,8 @@ _SECONDS_PER_ROUND = 5e-3
 _SECONDS_PER_MEMBER = 1e-3  # for its weight, its report and its part of the record
 _SECONDS_PER_MESSAGE = 3.5e-4  # to send one and receive one
 _SECONDS_PER_BYTE = 8e-9  # likewise, including TLS
-_INT4_ENCODE_SECONDS = 3e-9  # per value
-_INT4_DECODE_SECONDS = 2e-9
+_INT4_ENCODE_SECONDS = 4e-9  # per value
+_INT4_DECODE_SECONDS = 3e-9  # including the copies and sums around it
 
 _INT4_BYTES_PER_VALUE = 0.5 + 2 / 64
 

@@ -86,7 +86,8 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             survives a lost node, whose samples of up to two steps are then dropped.
         offload_state: with a codec, a `bucket_size` and over 4 million trained parameters, keep residuals in host
             memory, and exchange one bucket at a time, splitting large tensors. That needs under 2 bytes of device
-            memory per parameter, but adds copies and latency.
+            memory per parameter, but adds copies and latency. An elastic job keeps several buckets in flight, and
+            offloads only on nodes whose device memory is short.
 
     Costs, per worker and step, for M bytes of gradients on W workers: the ring sends 2 M (W - 1)/W bytes in 2 (W - 1)
     messages per bucket, with uneven chunks counted exactly. See `geartrain.comm.collectives` for the other
