@@ -29,7 +29,7 @@ MAX_REDUNDANT_BYTES = 2**15
 _SECONDS_PER_ROUND = 5e-3
 _SECONDS_PER_MEMBER = 1e-3  # for its weight, its report and its part of the record
 _SECONDS_PER_MESSAGE = 3.5e-4  # to send one and receive one
-_SECONDS_PER_BYTE = 8e-9  # likewise, including TLS
+_SECONDS_PER_BYTE = 4e-9  # likewise, with TLS, on a link that is fast enough for it to matter
 _INT4_ENCODE_SECONDS = 4e-9  # per value
 _INT4_DECODE_SECONDS = 3e-9  # including the copies and sums around it
 
