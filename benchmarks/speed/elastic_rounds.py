@@ -1,8 +1,9 @@
-"""The time of a round of an elastic job, against its predictions. The steps of these jobs do not sleep."""
+"""The time of a round of an elastic job, against its predictions."""
 
 from __future__ import annotations
 
 import statistics
+from dataclasses import replace
 
 import torch
 from torch.utils.data import TensorDataset
@@ -31,12 +32,14 @@ JOBS = (
     *(_job(INT4, 4.4, num_nodes, 0.3) for num_nodes in (2, 6, 12)),
     _job("ddp", 4.4, 2, 0.3),
     _job("local_sgd:period=1,codec=int4", 4.4, 2, 0.3),
+    _job(f"{INT4},delay=1", 4.4, 2, 0.3),
+    replace(_job(f"{INT4},overlap=false", 4.4, 2, 0.3), seconds=2),
     _job(INT4, 125, 2, 0.3),
 )
 
 
 def _predict_step(job: SleepingJob) -> float:
-    """Return the step time that `predict` gives for CPU nodes."""
+    """Return the step time that `predict` gives for CPU nodes, without the sleep."""
     link = {"bandwidth": f"{job.mbit} Mbit/s", "mtu": 1500, "latency": job.round_trip / 2}
     topology = {"kind": "star", "link": link, "server": {"bandwidth": "100 Gbit/s", "latency": 0.0}}
     nodes = [{"device": CORE, "count": job.num_nodes}]
@@ -67,19 +70,22 @@ def step_times(quick: bool) -> Outputs:
         "parameters",
         "nodes",
         "round trip, ms",
-        "step, s",
+        "sleep, s",
+        "rest of the step, s",
         "round trips besides the transfer",
         "error of `predict`",
         "error of `auto`",
     )
     for job in JOBS[:1] if quick else JOBS:
-        seconds = statistics.median(run(job)[WARM_UP_STEPS:])
+        sleep = job.seconds / job.num_nodes
+        seconds = statistics.median(run(job)[WARM_UP_STEPS:]) - sleep
         predicted = _predict_round(job)
         yield (
             f"`{job.method}`",
             f"{job.millions:g}M",
             job.num_nodes,
             f"{job.round_trip * 1e3:.0f}",
+            f"{sleep:g}",
             f"{seconds:.2f}",
             f"{(seconds - predicted.transfer) / job.round_trip:.1f}",
             f"{_predict_step(job) / seconds - 1:+.0%}",
