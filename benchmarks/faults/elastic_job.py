@@ -45,7 +45,7 @@ _NODE_MODULES = (
     "geartrain.simulator.runs.backend",
     "geartrain.simulator.runs.utilization",
     "geartrain.strategies.local.local_sgd",
-    "geartrain.auto.run_choice",
+    "geartrain.auto.elastic_run",
     "torch.distributed.fsdp",
 )
 

@@ -9,20 +9,17 @@ from geartrain.core.strategy import Strategy
 
 @runtime_checkable
 class ChoosesStrategy(Protocol):
-    """`StepHooks` that choose a strategy after the first steps of a user's loop.
+    """`StepHooks` that choose a strategy for a user's loop.
 
     Attributes:
-        syncs_repeatedly: Whether the loop synchronizes gradients several times in a step, as a GAN does.
+        allows_look_ahead: Set to False if the loop may not take exactly one optimizer step after each backward pass.
     """
 
-    syncs_repeatedly: bool
+    allows_look_ahead: bool
 
     @property
     def chosen(self) -> Strategy | None:
         """The current strategy, or None before the first choice. An elastic job has one from the start."""
-
-    def prepare_to_join(self) -> None:
-        """Called before the first step of an elastic job, once any checkpoint is loaded."""
 
     def set_remaining_steps(self, count: int) -> None:
         """Say how many more steps the loop will take, if that is known."""

@@ -176,7 +176,6 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         strategy = self.strategy
         step_hooks = self.dispatcher.step_hooks
         if isinstance(step_hooks, ChoosesStrategy):
-            step_hooks.prepare_to_join()
             assert step_hooks.chosen is not None, "an elastic job starts with an exchange"
             strategy = step_hooks.chosen
         plan = self.plan
@@ -195,7 +194,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             self.dispatcher.optimizers,
             self._describe_job(strategy),
             capacity,
-            steps_per_round=strategy.steps_per_period if strategy is self.strategy else None,
+            steps_per_round=strategy.steps_per_period,
         )
         if self.position.order:
             job.order_checksum = order_checksum(self.position.order)

@@ -12,12 +12,10 @@ from functools import partial
 from typing import Any, Protocol
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from geartrain.core.context import Context
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
@@ -124,11 +122,3 @@ def mark_overflow(optimizer: Optimizer) -> None:
     """Make a scaler skip this optimizer's update, and lower its scale."""
     for values in _gradient_values(optimizer_parameters(optimizer)):
         values.fill_(torch.inf)
-
-
-def use_lowest_scale(scaler: GradScaler, ctx: Context) -> float:
-    """Give the scalers of all workers the lowest of their scales, and return it. All call this between two steps."""
-    scale = torch.tensor([scaler.get_scale()], dtype=torch.float32, device=ctx.device)
-    dist.all_reduce(scale, dist.ReduceOp.MIN, group=ctx.workers)
-    scaler.load_state_dict({**scaler.state_dict(), "scale": float(scale), "_growth_tracker": 0})
-    return float(scale)

@@ -29,7 +29,6 @@ from geartrain.attach.grad_scaler import (
     mark_overflow,
     multiply_gradients,
     unscale_gradients,
-    use_lowest_scale,
 )
 from geartrain.attach.loaded_weights import LoadedWeights
 from geartrain.attach.manual_sync import ManualGradSyncDetector
@@ -82,7 +81,6 @@ class HookDispatcher:
         is_syncing: Whether the strategy is synchronizing gradients right now.
         is_updating: Whether an optimizer or the strategy is changing the weights right now.
         has_overflow: In an elastic job, whether a scaled gradient has overflowed in this step on any node.
-        has_changed_exchange: Whether `auto` has replaced the exchange that it first chose.
         on_optimizer_step: Called before each of the loop's optimizers steps, even if a scaler skips the update.
         after_optimizer_step: Called after that, and before the strategy ends its step.
         on_loss: See `LoopCallHooks`.
@@ -110,7 +108,7 @@ class HookDispatcher:
             batch_weight=self._get_batch_weight,
             recompute_gradients=self._recompute_gradients,
             loss_scale=self._get_loss_scale,
-            on_hooks_changed=self._on_hooks_changed,
+            on_hooks_changed=self._follow_look_ahead,
         )
         self.optimizers = separate_optimizers(loop.optimizer)
         self.scaler_view: Optimizer | None = None
@@ -126,8 +124,6 @@ class HookDispatcher:
         self.is_syncing = False
         self.is_updating = False
         self.has_overflow = False
-        self.has_changed_exchange = False
-        self._needs_common_scale = False
         self.on_optimizer_step: Callable[[Optimizer], None] = lambda optimizer: None
         self.after_optimizer_step: Callable[[Optimizer], None] = lambda optimizer: None
         self.on_loss: Callable[[torch.Tensor], None] = lambda loss: None
@@ -172,6 +168,8 @@ class HookDispatcher:
     def register_hooks(self, step_hooks: StepHooks, user_optimizers: Sequence[Optimizer]) -> None:
         """Register all hooks. `user_optimizers` are the loop's optimizers, or a library's wrappers around them."""
         self.step_hooks = step_hooks
+        if isinstance(step_hooks, ChoosesStrategy) and len(self.optimizers) > 1:  # they may take turns at any time
+            step_hooks.allows_look_ahead = False
         self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
         self.user_optimizers = user_optimizers
         owned_objects: list[object] = [*self.optimizers, *user_optimizers, *self._parameters]
@@ -424,7 +422,7 @@ class HookDispatcher:
     def _sync_gradients(self) -> None:
         self._in_backward = False
         if self._grads_synced and isinstance(self.step_hooks, ChoosesStrategy):
-            self.step_hooks.syncs_repeatedly = True
+            self.step_hooks.allows_look_ahead = False
         if self._stepped_optimizers and self.step_hooks.consumes_gradients:
             raise self._make_run_error(
                 "the loop runs a backward pass between the steps of its optimizers, but this strategy keeps a part "
@@ -614,15 +612,6 @@ class HookDispatcher:
         """Assume that `scaler` is this loop's, until the first step shows which one is."""
         if not self._has_run_backward and not self._is_scaler_given:
             self._scaler = scaler
-        if self._needs_common_scale and scaler is self._scaler:
-            self._needs_common_scale = False
-            self._loss_scale = use_lowest_scale(scaler, self._ctx)
-
-    def _on_hooks_changed(self) -> None:
-        self.has_changed_exchange = True
-        self._follow_look_ahead()
-        # With local steps, each worker had its own loss scale. Scaled gradients can be summed only if those are equal.
-        self._needs_common_scale = self.step_hooks.has_one_model and not self._is_elastic
 
     @property
     def _unscales_gradients(self) -> bool:

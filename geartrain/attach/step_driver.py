@@ -497,7 +497,7 @@ class StepDriver:
         self.dispatcher.finish()
         if self.dispatcher.look_ahead is not None:  # All workers have one model.
             return
-        has_local_steps = self.dispatcher.has_changed_exchange or not self.dispatcher.step_hooks.sums_gradients
+        has_local_steps = not self.dispatcher.step_hooks.sums_gradients
         if self.ctx.num_workers > 1 and self._replica_size == 1 and has_local_steps:
             for tensor in self.extra_tensors().values():
                 if tensor.is_floating_point():

@@ -15,6 +15,7 @@ from geartrain.auto.layout_search.mesh_search import MeshSearch
 from geartrain.auto.layout_search.predictor import LayoutPredictor
 from geartrain.auto.layout_search.request import LayoutRequest
 from geartrain.auto.layout_search.space import CandidateLayout, LayoutSearchSpace
+from geartrain.auto.local_steps import LocalSteps, suggest_local_steps
 from geartrain.auto.subsets import Ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.core.strategy import Strategy
@@ -24,13 +25,13 @@ from geartrain.simulator.cluster.spec import Cluster, select_workers
 from geartrain.simulator.costs.terms import local_batch_sizes
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.prediction import Prediction
-from geartrain.simulator.step_cost import Cost
 from geartrain.simulator.workload.spec import Layer
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 _NUM_SMALL_BUCKETS = 8
+_DELAYS_PER_ROUND = 3  # the two phases of an exchange, and a margin
 
 _TIGHT_FIT_PENALTY = 1.5
 """Higher than in the layout search, since nobody reviews this choice. Activation checkpointing costs less."""
@@ -153,47 +154,52 @@ class CandidateSearch:
     def with_small_buckets(self, candidate: AutoCandidate) -> AutoCandidate | None:
         """Return `candidate` with smaller buckets, if its model fills too few to overlap them with backward."""
         exchange = candidate.exchange
-        if len(self.ranks) == 1 or candidate.strategy.splits_model or not isinstance(exchange, DDP):
+        if len(self.ranks) == 1 or candidate.strategy.splits_model or not isinstance(exchange, DDP) or exchange.delay:
             return None
         bucket_size = 2 ** (self._job.workload.gradient_bytes // _NUM_SMALL_BUCKETS).bit_length()
         if bucket_size >= (exchange.bucket_size or 0):
             return None
         return self._candidate(candidate.layout, replace(exchange, bucket_size=bucket_size))
 
-    def inexact(self, time_to_beat: float, exact_time: float) -> Iterator[AutoCandidate]:
-        """Yield the candidates that send less, mildest first. Those that cannot beat `time_to_beat` are skipped.
-
-        Args:
-            exact_time: The seconds per step of the best exact candidate; see `Estimate.beats`.
-        """
+    def four_bits(self, time_to_beat: float) -> Iterator[AutoCandidate]:
+        """Yield the candidate of the table in `rule.py` and its variants, unless it cannot beat `time_to_beat`."""
         base = self.replicated
         # Predicting a codec takes seconds of imports, so it is avoided where it cannot win.
         if base is None or base.layout.dp_replicate == 1 or base.prediction.compute >= time_to_beat:
             return
+        candidate = self._fit(base.layout, rule.BLOCKING)
+        if candidate is None:
+            return
+        if self._job.can_look_ahead and not candidate.strategy.splits_model:
+            ahead = self._candidate(candidate.layout, rule.LOOK_AHEAD)
+            # Its second optimizer step may take longer than the exchange that it hides.
+            if ahead is not None and ahead.has_spare_memory and ahead.estimate.step_time < candidate.estimate.step_time:
+                candidate = ahead
+        yield candidate
+        for variant in (self.with_small_buckets(candidate), self._with_state_on_device(candidate)):
+            if variant is not None:
+                yield variant
 
-        def cost_of(exchange: Strategy) -> Cost | None:
-            prediction = self.predict(base.layout, exchange)
-            if prediction is None:
-                return None
-            spec = prediction.spec
-            costs = self._predictor.costs
-            return costs.evaluate(spec.strategy, self.placement, spec.batch, spec.framework_compute_model).cost
-
-        steps = self._job.steps
-        replicas = base.layout.dp_replicate
-        deadline = self._job.drift_deadline or self._job.task_drift_deadline
-        for exchange in rule.exchange_candidates(cost_of, steps=steps, replicas=replicas, deadline=deadline):
-            if base.prediction.compute * rule.step_factor(exchange, replicas=replicas) >= time_to_beat:
-                continue
-            candidate = self._fit(base.layout, exchange)
-            if candidate is None:
-                continue
-            if candidate.estimate.beats(exact_time):
-                yield candidate
-                time_to_beat = min(time_to_beat, candidate.time_to_quality)
-            for variant in (self.with_small_buckets(candidate), self._with_state_on_device(candidate)):
-                if variant is not None and variant.estimate.beats(exact_time):
-                    yield variant
+    def suggest_local_steps(self, time_to_beat: float) -> LocalSteps | None:
+        """Return a setting of `local_sgd` for these workers, if it reaches the same loss much sooner."""
+        base = self.replicated
+        if base is None or base.layout.dp_replicate == 1 or base.strategy.splits_model:
+            return None
+        if rule.MIN_GAIN * base.prediction.compute > time_to_beat:
+            return None
+        blocking = self.predict(base.layout, replace(rule.BLOCKING, overlap=False))
+        if blocking is None:
+            return None
+        ranks = range(self.placement.num_workers)
+        latency = _DELAYS_PER_ROUND * max(self.placement.route(0, rank).delay for rank in ranks[1:]) + blocking.wait
+        return suggest_local_steps(
+            compute=blocking.compute,
+            transfer=max(0.0, blocking.step_time - blocking.compute - latency),
+            latency=latency,
+            replicas=base.layout.dp_replicate,
+            steps=self._job.steps,
+            time_to_beat=time_to_beat,
+        )
 
     def _with_state_on_device(self, candidate: AutoCandidate) -> AutoCandidate | None:
         """Return `candidate` without the copies to host memory, if it has any and the device has room."""
@@ -208,8 +214,6 @@ class CandidateSearch:
     def predict(self, layout: CandidateLayout, exchange: Strategy) -> Prediction | None:
         """Return the prediction of `exchange` in `layout`, or None if the job cannot run that."""
         job = self._job
-        if exchange.effect == "local" and not job.can_take_local_steps:
-            return None
         if self._shards_across_disks(layout):
             return None
         if exchange.needs_dense_gradients and job.workload.sparse_gradient_modules:

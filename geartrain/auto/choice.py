@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from geartrain.auto import rule
 from geartrain.auto.candidates import AutoCandidate
 from geartrain.auto.job import AutoJob, has_local_data
 from geartrain.auto.methods import parse_method
@@ -26,14 +25,15 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.registry import parse
 
+RESUMED = "the run has trained with it so far"
+
 _MAX_LISTED_VALUES = 8
 _EXACT = "exact training, so no loss of quality"
 
 _CHOICE_TOKEN = re.compile(
-    r"(replicate=)?(single|ddp|local_sgd|fsdp|hsdp|parallel)"
-    r"|codec=(bf16|int8|int4|int2|low_rank)"
-    r"|(period|rank|bucket_size|dp_shard|num_microbatches|activation_checkpoint)=[\w.]+"
-    r"|(fragments|split_tensors|offload_state|delay)=\w+"
+    r"(replicate=)?(single|ddp|fsdp|hsdp|parallel)"
+    r"|codec=int4"
+    r"|(bucket_size|dp_shard|num_microbatches|activation_checkpoint|offload_state|delay)=[\w.]+"
     r"|(pp|pipeline_rounds|split_points|reshard_after_forward)=[\w.+-]+"
 )
 
@@ -89,6 +89,16 @@ def parse_choice(text: object) -> Strategy:
     raise StrategyError(f"auto cannot continue a training with {text!r}; give that strategy itself")
 
 
+def keep_choice(text: object, *, exact: bool) -> Strategy:
+    """Like `parse_choice`, for a fixed cluster. Also raises `StrategyError` if it must be `exact`, and is not."""
+    strategy = parse_choice(text)
+    if exact and strategy.effect != "exact":
+        raise StrategyError(
+            f"auto:exact=true cannot continue a training with {strategy}; leave out exact, or start anew"
+        )
+    return strategy
+
+
 def choose(job: AutoJob) -> Choice:
     """Return the workers, shares and strategy for `job`.
 
@@ -105,7 +115,7 @@ def choose(job: AutoJob) -> Choice:
     reasons = {}
     if job.placement.num_nodes > 1 or not best.is_exact:
         reasons["Baseline"] = _describe_baseline(job, best, search.single_machine, forecast)
-    reasons["Quality"] = _describe_quality(best, search.best_exact(), forecast)
+    reasons["Quality"] = _describe_quality(best, search.best_exact())
     if best.ranks != job.all_ranks:
         reasons["Nodes"] = _describe_nodes(job, best)
     speeds = None
@@ -119,6 +129,9 @@ def choose(job: AutoJob) -> Choice:
         reasons["Paper"] = _describe_method(best.method, best.strategy)
     elif search.plain.verdict != "fits" or best.strategy.splits_model:
         reasons["Layout"] = best.layout.describe()
+    suggestion = search.suggest_local_steps(best)
+    if suggestion is not None:
+        reasons["Hint"] = str(suggestion)
     if best.prediction.verdict == "tight":
         reasons["Warning"] = f"it needs {format_likely_memory_use(best.prediction)}, and may run out of memory"
     if search.plain.verdict == "fits" and spec != search.plain.spec and job.placement.num_workers > 1:
@@ -143,20 +156,6 @@ def choose_by_memory(job: AutoJob, reason: str) -> Choice:
     if job.placement.num_nodes > 1:
         reasons = {"Baseline": "not compared with a single machine", **reasons}
     return Choice(strategy=strategy, headline=reason, reasons=reasons)
-
-
-def describe_forecast(forecast: Forecast) -> dict[str, str]:
-    """Return the lines "Baseline" and "Quality" of a job that is already running."""
-    baseline = f"{format_time(forecast.step_time)} a step on {forecast.workers} worker(s); {_compare_speed(forecast)}"
-    return {"Baseline": baseline, "Quality": _describe_loss(forecast.step_factor, forecast.steps)}
-
-
-def describe_untimed(exchange: Strategy, *, steps: int | None, replicas: int) -> dict[str, str]:
-    """Like `describe_forecast`, for an exchange whose step time is not known."""
-    quality = "inexact training, with a codec for which auto has no estimate"
-    if rule.has_step_factor(exchange):
-        quality = _describe_loss(rule.step_factor(exchange, replicas=replicas), steps)
-    return {"Baseline": "this exchange has not been timed against a single machine", "Quality": quality}
 
 
 def list_values(texts: Sequence[str]) -> str:
@@ -205,8 +204,6 @@ def _forecast(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None) -
     forecast = Forecast(
         workers=len(best.ranks),
         step_time=best.prediction.step_time,
-        steps=job.steps,
-        loss_increase=rule.loss_increase(best.exchange, steps=job.steps, replicas=best.layout.dp_replicate),
         step_factor=best.step_factor,
     )
     if job.task is not None and has_local_data(job.task) and job.placement.num_nodes > 1:
@@ -245,35 +242,18 @@ def _compare_speed(forecast: Forecast) -> str:
     if seconds is None or forecast.speedup is None:
         return "the model fits on no single machine"
     machine = f"the best single machine ({forecast.single_machine}, {format_time(seconds)} a step)"
-    optimistic_factor, pessimistic_factor = rule.step_factor_range(forecast.step_factor)
-    lowest = seconds / (pessimistic_factor * forecast.step_time)
-    highest = seconds / (optimistic_factor * forecast.step_time)
     if round(forecast.speedup, 1) >= 1:
-        return f"{_format_range(lowest, highest, '.1f')} times as fast as {machine}, to the same quality"
-    return f"{machine} would be {_format_range(1 / highest, 1 / lowest, '.1f')} times as fast"
+        return f"{forecast.speedup:.1f} times as fast as {machine}, to the same quality"
+    return f"{machine} would be {1 / forecast.speedup:.1f} times as fast"
 
 
-def _format_range(low: float, high: float, spec: str) -> str:
-    if format(low, spec) == format(high, spec):
-        return format(low, spec)
-    return f"{low:{spec}} to {high:{spec}}"
-
-
-def _describe_quality(best: AutoCandidate, exact: AutoCandidate, forecast: Forecast) -> str:
+def _describe_quality(best: AutoCandidate, exact: AutoCandidate) -> str:
     if best.is_exact:
         return _EXACT
-    text = _describe_loss(forecast.step_factor, forecast.steps)
-    return f"{text}. `auto:exact=true` takes {format_time(exact.prediction.step_time)} a step"
-
-
-def _describe_loss(step_factor: float, steps: int | None) -> str:
-    if step_factor == 1:
-        return "no loss of quality is expected from this exchange"
-    length = f"after {steps or rule.ASSUMED_STEPS:,} steps"
-    if steps is None:
-        length += " (assumed)"
-    lowest, highest = rule.loss_increase_range(rule.loss_increase_at(step_factor, steps=steps))
-    return f"the loss is expected to be {_format_range(lowest, highest, '.1%')} above exact training's {length}"
+    return (
+        f"four-bit gradients need about {best.step_factor - 1:.0%} more steps for the same loss. "
+        f"`auto:exact=true` takes {format_time(exact.prediction.step_time)} a step"
+    )
 
 
 def _describe_nodes(job: AutoJob, best: AutoCandidate) -> str:

@@ -50,7 +50,6 @@ class Hardware:
         node_memories: The same for each node, if they were asked.
         links: The link of each node, if there are several and they were measured.
         within_node: The slowest link within a node, or None if none was measured.
-        is_elastic: Whether the nodes commit their rounds through a server.
         is_step_estimated: Whether this node's step time comes from its speed at multiplying matrices.
     """
 
@@ -62,7 +61,6 @@ class Hardware:
     node_memories: tuple[int, ...] = ()
     links: tuple[MeasuredLink, ...] = ()
     within_node: MeasuredLink | None = None
-    is_elastic: bool = False
     is_step_estimated: bool = False
 
     @property
@@ -90,14 +88,11 @@ class Hardware:
         for position, link in enumerate(self.links):
             if link.bandwidth > _LINK_NOISE * slowest.bandwidth or _LINK_NOISE * link.latency < slowest.latency:
                 faster_links.append(LinkOverride(node=position, bandwidth=link.bandwidth, latency=link.latency))
-        server = None
-        if self.is_elastic and self.links:  # the measured links already include the server's, so it adds no limit
-            server = LinkSpec(bandwidth=sum(link.bandwidth for link in self.links), latency=0.0)
         return Cluster(
             name="measured",
             source="measured",
             nodes=tuple(groups),
-            topology=Star(link=_link_spec(slowest), intra_node=_link_spec(self.within_node or LOOPBACK), server=server),
+            topology=Star(link=_link_spec(slowest), intra_node=_link_spec(self.within_node or LOOPBACK)),
             overrides=Overrides(links=tuple(faster_links)),
         )
 

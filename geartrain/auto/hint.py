@@ -62,5 +62,5 @@ def describe_gain(
         f"the strategy auto would take about {format_time(choice.step_time)} a step instead of {format_time(step_time)}"
     )
     if choice.strategy.effect != "exact":
-        text += ". That is a gain in step time: it would send less, and may need more steps"
+        text += ", with four-bit gradients, which need a few percent more steps"
     return text

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import logging
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 
 from torch import nn
-from torch.optim import Optimizer
 
-from geartrain.auto.drift_deadline import DriftDeadline
+from geartrain.auto.limits import can_look_ahead
 from geartrain.common.compute_accounting import untimed
 from geartrain.core.framework import FrameworkSpec
-from geartrain.core.gradients.sparse_gradients import modules_with_sparse_gradients
 from geartrain.core.strategy import Strategy
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import Task, data_sources, has_clients
@@ -24,11 +20,8 @@ from geartrain.core.task.splitting import can_accumulate, has_coupled_loss, may_
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import ComputeModel
 from geartrain.simulator.workload.spec import Workload
-from geartrain.strategies.local.drift import min_window_steps
 
-logger = logging.getLogger(__name__)
-
-_MAX_PARAMETERS_TO_BUILD = 200_000_000  # every process builds the model, to inspect its loss or its optimizer
+_MAX_PARAMETERS_TO_BUILD = 200_000_000  # every process builds the model, to inspect its loss
 
 
 def has_stream_per_process(task: Task) -> bool:
@@ -45,26 +38,6 @@ def has_local_data(task: Task) -> bool:
     return has_clients(task) or task.local_data or has_stream_per_process(task)
 
 
-def reads_own_data(task: Task, num_workers: int, batch: int, *, is_elastic: bool = False) -> bool:
-    """Return whether each worker has a fixed part of the data, which may be non-IID."""
-    if has_local_data(task):
-        return True
-    source = data_sources(task).get("train_data")
-    if source is None or not source.is_stream or is_elastic:  # each elastic node reads the whole stream
-        return False
-    batches = task.batches(0, num_workers, batch, 0)
-    return isinstance(batches, ShardedBatches) and batches.is_sharded_stream
-
-
-def supports_local_steps(task: Task, model: nn.Module) -> bool:
-    """Return whether `auto` may choose local steps for `task`, at the start or later. `model` needs no weights."""
-    # The rule's costs in quality hold for workers whose data is alike, which that of clients is not.
-    if has_clients(task) or task.sync_batch_norm:
-        return False
-    may_unfreeze = task.after_step is not None and not all(p.requires_grad for p in model.parameters())
-    return not may_unfreeze and not modules_with_sparse_gradients(model)
-
-
 @dataclass(frozen=True, kw_only=True)
 class AutoJob:
     """What a strategy is chosen for.
@@ -75,11 +48,10 @@ class AutoJob:
         task: None in a prediction and in a user's loop.
         steps: The length of the run, or None if it is not known.
         exact: Whether the weights must be those of `ddp`.
-        is_elastic: Whether the job is elastic. Each node must then hold a whole replica.
+        is_elastic: Whether an elastic job is being predicted. Each node must then hold a whole replica.
         fixed_layout: A data-parallel strategy whose sharding, micro-batches and checkpointing must be kept.
         keeps_all_nodes: Whether every worker must train.
-        allows_local_steps: Whether replicas may take steps without synchronizing.
-        drift_deadline: Given if the job has no `task`, and its nodes read their own data.
+        allows_look_ahead: False if a job without a `task` has its own data on each node, or a loop that rules it out.
         allows_splitting: Whether the model may be sharded or pipelined.
         allows_methods: Whether the strategies of `auto/methods.py` may be chosen.
         disk_by_rank: The disk of each worker, if they share no folder. No tensor can be sharded across disks.
@@ -96,8 +68,7 @@ class AutoJob:
     is_elastic: bool = False
     fixed_layout: Strategy | None = None
     keeps_all_nodes: bool = False
-    allows_local_steps: bool = True
-    drift_deadline: DriftDeadline | None = None
+    allows_look_ahead: bool = True
     allows_splitting: bool = True
     allows_methods: bool = True
     disk_by_rank: tuple[int, ...] = ()
@@ -129,7 +100,7 @@ class AutoJob:
 
     @property
     def can_use_methods(self) -> bool:
-        """Whether the job's workers stay the same, and need no strategy that `auto` can change later."""
+        """Whether the job's workers stay the same, and its layout is free."""
         if not self.allows_methods or self.fixed_layout is not None or self.needs_replica_per_node:
             return False
         return not self.has_clients and not self.placement.cluster.events
@@ -150,8 +121,12 @@ class AutoJob:
         return self._has_coupled_loss
 
     @cached_property
-    def can_take_local_steps(self) -> bool:
-        return self.allows_local_steps and (self.task is None or supports_local_steps(self.task, self._meta_model))
+    def can_look_ahead(self) -> bool:
+        """Whether the nodes share one dataset, and the task allows provisional weights."""
+        # Gradients in flight belong to workers that an event may remove.
+        if not self.allows_look_ahead or self.has_data_per_worker or self.placement.cluster.events:
+            return False
+        return self.task is None or can_look_ahead(self._meta_model, self.task)
 
     @cached_property
     def can_use_microbatches(self) -> bool:
@@ -190,31 +165,15 @@ class AutoJob:
 
     @cached_property
     def has_data_per_worker(self) -> bool:
-        """See `reads_own_data`."""
+        """Whether each worker has a fixed part of the data, which may be non-IID."""
         if self.task is None:
             return False
-        return reads_own_data(self.task, self.placement.num_workers, self.batch, is_elastic=self.is_elastic)
-
-    @cached_property
-    def task_drift_deadline(self) -> DriftDeadline | None:
-        """None if there is no task, or if its samples come from one shared order."""
-        if self.task is None or not self.has_data_per_worker:
-            return None
-        return DriftDeadline(min_window=min_window_steps(self._build_optimizer()), remaining_steps=self.steps)
-
-    def _build_optimizer(self) -> Optimizer | None:
-        """Return the task's optimizer, or None with a warning if only a worker can build it."""
-        assert self.task is not None
-        with suppress(Exception):  # some optimizers need real weights; training reports any other error
-            return self.task.build_optimizer(self._meta_model)
-        if self._is_small_model:
-            with suppress(Exception), untimed():
-                return self.task.build_optimizer(self.task.build_model(0))
-        logger.warning(
-            "auto cannot build the optimizer before training, so it assumes a high momentum. That delays the "
-            "detection of non-IID data, and rules out local steps in all but very long runs"
-        )
-        return None
+        if has_local_data(self.task):
+            return True
+        source = data_sources(self.task).get("train_data")
+        if source is None or not source.is_stream or self.is_elastic:  # each elastic node reads the whole stream
+            return False
+        return isinstance(self._batches, ShardedBatches) and self._batches.is_sharded_stream
 
     @property
     def _is_small_model(self) -> bool:

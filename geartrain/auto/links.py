@@ -1,7 +1,7 @@
-"""Measures each node's link, before a run or between two of its rounds.
+"""Measures the link of each node of a fixed cluster, before it trains.
 
 Neighbors in a ring send to each other at the same time. A link therefore counts with its slower direction, and with its
-share of anything that the nodes have in common, such as the link of an elastic job's server.
+share of anything that the nodes have in common.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from geartrain.core.membership import Members
 # All of these are chosen, not measured.
 _NUM_PINGS = 3
 _FIRST_MESSAGE_BYTES = 2**14
-_LARGE_MESSAGE_BYTES = 2**18
 _LAST_MESSAGE_BYTES = 2**25
 _MESSAGE_SECONDS = 0.1
 _PINGS_PER_MESSAGE = 3
@@ -37,21 +36,14 @@ class MeasuredLink:
     bandwidth: float
 
 
-def measure_node_links(
-    ctx: Context, members: Members, model_bytes: int = _LAST_MESSAGE_BYTES
-) -> tuple[MeasuredLink, ...]:
-    """Return the link of each node in ascending order, or none for a single node. All members call this.
-
-    Args:
-        model_bytes: No message is much larger. That saves many round trips for a small model on a distant link.
-    """
-    max_bytes = min(_LAST_MESSAGE_BYTES, max(_LARGE_MESSAGE_BYTES, 2 * model_bytes))
+def measure_node_links(ctx: Context, members: Members) -> tuple[MeasuredLink, ...]:
+    """Return the link of each node in ascending order, or none for a single node. All members call this."""
     ranks = [members.nodes.index(node) for node in sorted(set(members.nodes))]
     if len(ranks) == 1:
         return ()
     paths: dict[RankPair, MeasuredLink] = {}
     for pairs in _rounds_of_ring(ranks):
-        paths |= measure_pairs(ctx, members, pairs, max_bytes)
+        paths |= measure_pairs(ctx, members, pairs)
     return _attribute_to_nodes(ranks, paths)
 
 
@@ -87,9 +79,7 @@ def _attribute_to_nodes(ranks: Sequence[int], paths: Mapping[RankPair, MeasuredL
     return tuple(links.values())
 
 
-def measure_pairs(
-    ctx: Context, members: Members, pairs: Sequence[RankPair], max_bytes: int = _LAST_MESSAGE_BYTES
-) -> dict[RankPair, MeasuredLink]:
+def measure_pairs(ctx: Context, members: Members, pairs: Sequence[RankPair]) -> dict[RankPair, MeasuredLink]:
     """Measure disjoint pairs of group ranks at the same time, in half a second or some 20 round trips.
 
     All members call this.
@@ -98,7 +88,7 @@ def measure_pairs(
     own = [0.0, 0.0]
     for first, second in pairs:
         if rank in (first, second):
-            link = _PairProbe(ctx, members.group, second if rank == first else first).measure(max_bytes)
+            link = _PairProbe(ctx, members.group, second if rank == first else first).measure()
             own = [link.latency, link.bandwidth]
     gathered = gather_numbers(ctx, members, own)
     return {(first, second): MeasuredLink(*gathered[first]) for first, second in pairs}
@@ -121,7 +111,7 @@ class _PairProbe:
         self._group = as_subgroup(group)
         self._peer = peer
 
-    def measure(self, max_bytes: int) -> MeasuredLink:
+    def measure(self) -> MeasuredLink:
         """A traffic shaper lets a burst through at full speed. So messages grow until one is slow, which shows that
         the burst is used up, and only those after it count.
         """
@@ -131,13 +121,13 @@ class _PairProbe:
         size = _FIRST_MESSAGE_BYTES
         while True:
             seconds = self._time_round_trip(size)
-            if seconds >= duration or size == max_bytes:
+            if seconds >= duration or size == _LAST_MESSAGE_BYTES:
                 size = max(_FIRST_MESSAGE_BYTES, min(size, int(size * duration / seconds)))
                 seconds = min(self._time_round_trip(size), self._time_round_trip(size))
                 # Otherwise the node was only busy.
-                if seconds >= duration / 2 or size == max_bytes:
+                if seconds >= duration / 2 or size == _LAST_MESSAGE_BYTES:
                     break
-            size = min(4 * size, max_bytes)
+            size = min(4 * size, _LAST_MESSAGE_BYTES)
         if seconds > ping:  # on a busy node, every ping can take longer than a large message
             seconds -= ping
         return MeasuredLink(ping / 2, size / seconds)

@@ -193,9 +193,7 @@ def _leanest_layout(spec: RunSpec) -> ChosenRun:
 
 
 def _exact_forecast(spec: RunSpec, prediction: Prediction) -> Forecast:
-    return Forecast(
-        workers=spec.ranks, step_time=prediction.step_time, steps=spec.steps, loss_increase=0.0, step_factor=1.0
-    )
+    return Forecast(workers=spec.ranks, step_time=prediction.step_time, step_factor=1.0)
 
 
 def _with_single_machine(forecast: Forecast, baseline: Forecast) -> Forecast:

@@ -1,333 +1,352 @@
-"""What a running `auto` job measures and remembers, and how it chooses its exchange from that."""
+"""How the main node of an elastic job applies the table in `rule.py`, from the times of the job's real rounds.
+
+    1. New members start with four bits, unless the gradients are so small that no link makes an exact round slow.
+    2. After a few steps with balanced shares, the other exchange is tried if it may be better. The times then decide.
+    3. If the step is still slower than with fewer of these nodes, the others go on standby.
+
+Nothing is measured on the side, and no node waits for a decision: it travels with a commit.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from statistics import fmean
-
-from pydantic import BaseModel
-from torch import nn
+import logging
+from collections import deque
+from dataclasses import dataclass
+from statistics import fmean, median_low
 
 from geartrain.auto import rule
-from geartrain.auto.choice import choose
-from geartrain.auto.drift_deadline import DriftDeadline
-from geartrain.auto.hardware import Hardware, describe_link, untraced_workload, with_step_times
-from geartrain.auto.job import AutoJob
-from geartrain.auto.links import MeasuredLink, slowest_link
+from geartrain.auto.local_steps import suggest_local_steps
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_time
-from geartrain.core.adaptation import StrategyChange
-from geartrain.core.results.forecast import Forecast
 from geartrain.core.strategy import Strategy
-from geartrain.simulator.compute.models import Roofline
-from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.local.local_sgd import LocalSGD
 
-MIN_REVIEW_STEPS = 16
+logger = logging.getLogger(__name__)
 
-# These are chosen, not measured.
-_SIMILAR_PERIOD_RATIO = 1.5
-_LONE_OVERHEAD = 0.03
-_MAX_LONE_PERIOD = 64
-_RETURN_SECONDS = 300.0  # long enough for a reboot
+# All of these are chosen, not measured.
+SMALL_GRADIENT_BYTES = 2**20  # under a second at 10 Mbit/s
+_MEASURED_ROUNDS = 5
+_ROUNDS_IF_OBVIOUS = 2
+_RECENT_STEPS = 32
+_STEPS_TO_LEAVE = 2
+_STEPS_BETWEEN_TRIALS = 200  # a trial of exact gradients costs up to four steps
+_CHANGED_LINK_RATIO = 2.0
+_GRADIENTS_IN_FREE_MEMORY = 6  # the gradients, two moments, the two copies of look-ahead, and a margin
+_ASSUMED_LATENCY = 0.25  # of a round, for the hint
 
-PAYBACK = 10
-"""A measurement or a change needs this many times its own duration of training to be worth it."""
-
-TRAINING_PER_RETRY = 100
-"""Looking for a faster link, or trying a standby node again, may take one part in this many of the time."""
-
-MODELS_PER_CHANGE = 4
-"""About how many times the model's bytes cross a link when the exchange changes, or when a node joins."""
+_EXACT_BYTES_RATIO = 32 / 4.25
+_GRADIENTS_PER_DOWNLOAD = 3  # the weights and two moments
 
 
 @dataclass(frozen=True, kw_only=True)
-class AdaptationLimits:
-    """What `auto` may change in a run. It is equal on all workers.
+class Limits:
+    """What the model and the training loop allow.
 
     Attributes:
-        exact, steps, allows_local_steps: See `AutoJob`.
-        has_own_data: Whether the nodes may read their own data, instead of samples from one shared order.
-        has_local_data: Whether that data cannot be read by any other node.
-        allows_gradients: Whether the layout can exchange gradients between its replicas.
+        gradient_bytes: Of one worker.
     """
 
-    exact: bool = False
-    steps: int | None = None
-    allows_local_steps: bool = True
-    has_own_data: bool = False
-    has_local_data: bool = False
-    allows_gradients: bool = True
-
-
-class ReviewState(BaseModel):
-    """What the reviews remember. It is equal on all workers, and part of checkpoints and of what a new node receives.
-
-    Attributes:
-        step, last_review, next_review, last_change: Numbers of completed steps.
-        members: The workers or, in an elastic job, the nodes of the last round.
-        has_new_members: Whether they have changed since the last choice.
-        has_drifted: Whether local steps are ruled out from now on.
-        awaits_timing: Whether the exchange has changed without a prediction, so that `forecast` is out of date.
-        expected_seconds: The step time for which the exchange was chosen, or None until it has been measured.
-        links, lone_seconds: By node, its last measured link, and its step time when it trained alone.
-        probe_seconds, seconds_since_probe: How long the last measurement of links took, and the training since then.
-        slow_reviews: For how many reviews in a row the job has been slower than its best node.
-        former_standby: The nodes that a review has put on standby before.
-        forecast: The latest figures for the current exchange. No decision depends on them.
-        announced_members: The members for which such figures were last printed.
-    """
-
-    step: int = 0
-    last_review: int = 0
-    next_review: int = MIN_REVIEW_STEPS
-    last_change: int = 0
-    members: list[str] = []
-    has_new_members: bool = False
-    has_drifted: bool = False
-    awaits_timing: bool = False
-    expected_seconds: float | None = None
-    links: dict[str, MeasuredLink] = {}
-    lone_seconds: dict[str, float] = {}
-    probe_seconds: float = 1.0
-    seconds_since_probe: float = 0.0
-    slow_reviews: int = 0
-    former_standby: list[str] = []
-    changes: list[StrategyChange] = []
-    forecast: Forecast | None = None
-    announced_members: list[str] = []
-
-
-class WorkerObservation(BaseModel):
-    """What one worker has seen since the last review.
-
-    Attributes:
-        compute, wait: Seconds per step outside and inside the exchange, or None if no step was timed.
-        drift: See `DriftMonitor`.
-        model_bytes: The size of the weights that it exchanges.
-        memory: Bytes of its device for the weights, their gradients and moments, and the exchange.
-    """
-
-    node: str
-    compute: float | None
-    wait: float | None
-    drift: float | None
-    model_bytes: int
-    memory: int
-    has_gpu: bool
-
-
-class Proposal(BaseModel):
-    """The result of choosing again, which one worker sends to all.
-
-    Attributes:
-        step_seconds: The predicted step time.
-        standby: The nodes without which the job is faster.
-        links, probe_seconds: See `ReviewState`.
-    """
-
-    exchange: str
-    reason: str
-    step_seconds: float
-    standby: list[str] = []
-    links: dict[str, MeasuredLink] = {}
-    probe_seconds: float = 0.0
+    gradient_bytes: int
+    allows_four_bits: bool
+    allows_look_ahead: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class Review:
-    """The observations of all members, and what the record of an elastic job says about them.
+class Decision:
+    """The result of a review.
 
     Attributes:
-        replica_size: The workers that together hold one model.
-        batch, speeds: If shares follow speed, the global batch size and the samples per second of each node.
-        allows_standby: Whether the main node could take the whole batch.
+        exchange: The one to use from now on, or None to keep the current one.
+        reason: Why it changes, for the user. Empty if that is not worth a line.
+        standby, trial_seconds, recalled: See `Advice`.
     """
 
-    observations: Sequence[WorkerObservation]
-    replica_size: int
-    batch: int | None = None
-    speeds: Mapping[str, float] | None = None
-    allows_standby: bool = False
-
-    def with_record(self, record: JobRecord) -> Review:
-        """Add what the commit that gathered the observations says about the shares."""
-        batch = record.spec.batch
-        # The reports, unlike the members, are the same in all revisions of the record until the next commit.
-        reports = [record.reports[node] for node in self.nodes]
-        measured = [report.speed for report in reports if report.speed]
-        if batch is None or not measured or any(member.local_samples for member in record.members):
-            return self
-        speeds = {node: report.speed or min(measured) for node, report in zip(self.nodes, reports, strict=True)}
-        max_share = record.reports[record.main_id].max_share or batch
-        return replace(self, batch=batch, speeds=speeds, allows_standby=max_share >= batch)
-
-    @property
-    def nodes(self) -> list[str]:
-        return list(dict.fromkeys(each.node for each in self.observations))
-
-    @property
-    def num_replicas(self) -> int:
-        return len(self.observations) // self.replica_size
-
-    @property
-    def drift(self) -> float:
-        return fmean([each.drift for each in self.observations if each.drift is not None] or [0.0])
-
-    @property
-    def compute(self) -> float:
-        """The slowest worker's seconds per step, or 0 if none has timed a step."""
-        return max((each.compute or 0.0 for each in self.observations), default=0.0)
-
-    @property
-    def wait(self) -> float:
-        """The seconds per step that the exchange adds. All but the last worker also wait for that one."""
-        return min((each.wait for each in self.observations if each.wait is not None), default=0.0)
-
-    @property
-    def step_seconds(self) -> float:
-        return self.compute + self.wait
-
-    def round_seconds(self, exchange: Strategy) -> float:
-        """Return the wait for one round of `exchange`, under which the steps were timed."""
-        if isinstance(exchange, LocalSGD):
-            return self.wait * exchange.period / exchange.fragments
-        return self.wait
-
-    def fastest_node(self, lone_seconds: Mapping[str, float]) -> tuple[str, float]:
-        """Return the node that would be fastest alone, and its step time."""
-        return min(self.seconds_alone(lone_seconds).items(), key=lambda item: item[1])
-
-    def seconds_alone(self, lone_seconds: Mapping[str, float]) -> dict[str, float]:
-        """Return the step time that each node would have alone. In an elastic job, the main node is the first."""
-        seconds = {}
-        if self.batch is None or self.speeds is None:  # assume that all workers have equal shares
-            for node in self.nodes:
-                computes = [each.compute or self.compute for each in self.observations if each.node == node]
-                seconds[node] = max(computes) * len(self.observations) / len(computes)
-            return seconds
-        for node, speed in self.speeds.items():
-            # A speed that was measured on a small share underestimates a node with a fixed cost per step.
-            estimate = min(self.batch / speed, lone_seconds.get(node, math.inf))
-            seconds[node] = max(estimate, *(each.compute or 0.0 for each in self.observations if each.node == node))
-        return seconds
+    exchange: Strategy | None = None
+    reason: str = ""
+    standby: tuple[str, ...] = ()
+    trial_seconds: float = 0.0
+    recalled: tuple[str, ...] = ()
 
 
-def propose(
-    review: Review,
-    links: Mapping[str, MeasuredLink],
-    model: nn.Module,
-    limits: AdaptationLimits,
-    drift_deadline: DriftDeadline | None = None,
-) -> Proposal:
-    """Choose the exchange and the nodes of an elastic job again. `model` is what one worker holds."""
-    replicas = review.observations[:: review.replica_size]
-    names = list(dict.fromkeys(replica.node for replica in replicas))
-    nodes = tuple(names.index(replica.node) for replica in replicas)
-    batch = max(review.batch or 0, len(nodes))
-    samples = batch / len(nodes)
-    step_times = [review.compute] * len(nodes)
-    if review.speeds is not None:
-        step_times = [samples * nodes.count(node) / review.speeds[names[node]] for node in nodes]
-    hardware = Hardware(
-        nodes=nodes,
-        step_times=tuple(step_times),
-        samples=samples,
-        memory=min(replica.memory for replica in replicas),
-        has_gpus=all(replica.has_gpu for replica in replicas),
-        links=tuple(links[name] for name in names),
-        is_elastic=True,
-    )
-    workload = untraced_workload(model, hardware.device, min(step_times) / samples)
-    cluster = hardware.cluster().model_copy(update={"batch_split": "equal" if review.speeds is None else "speed"})
-    compute_model = Roofline()
-    job = AutoJob(
-        workload=workload,
-        placement=with_step_times(cluster, hardware, workload, compute_model),
-        batch=batch,
-        compute_model=compute_model,
-        steps=limits.steps,
-        exact=limits.exact,
-        is_elastic=True,
-        fixed_layout=DDP(),
-        keeps_all_nodes=not review.allows_standby,
-        allows_local_steps=limits.allows_local_steps,
-        drift_deadline=drift_deadline,
-    )
-    choice = choose(job)
-    if choice.active_ranks is not None and 0 not in choice.active_ranks:  # the main node takes part in every round
-        choice = choose(replace(job, keeps_all_nodes=True))
-    assert choice.forecast is not None, "`choose` predicts"
-    active = {names[nodes[rank]] for rank in choice.active_ranks or job.all_ranks}
-    reason = (
-        f"a step took {format_time(review.step_seconds)} on {len(names)} nodes with "
-        f"{describe_link(slowest_link(hardware.links))}, and could take {format_time(choice.forecast.step_time)}"
-    )
-    standby = [name for name in names if name not in active]
-    return Proposal(
-        exchange=str(choice.strategy), reason=reason, step_seconds=choice.forecast.step_time, standby=standby
-    )
+@dataclass(frozen=True, kw_only=True)
+class _Step:
+    """A step that the main node has begun at the time `start`. `shares` are the samples of each member."""
+
+    index: int
+    start: float
+    exchange: Strategy
+    shares: dict[str, int]
 
 
-def exchange_for_lone_node(review: Review, current: Strategy, limits: AdaptationLimits) -> Strategy:
-    """Return the exchange of an elastic job that has one node.
+@dataclass(frozen=True, kw_only=True)
+class _TimedRound:
+    """The exchange of one step, in seconds.
 
-    Each round costs some bookkeeping. A single replica can save most of them with local steps, which then are
-    those of `ddp`.
+    Attributes:
+        duration: From the beginning of the step until its commit.
+        interval: Since the previous commit.
+        is_steady: Whether the previous step had the same exchange and shares.
     """
-    if review.num_replicas > 1 or limits.exact or not limits.allows_local_steps:
-        return DDP()
-    is_fast_enough = review.step_seconds <= rule.TOLERANCE * review.compute
-    if is_fast_enough and current in (DDP(), LocalSGD(period=current.steps_per_period)):
-        return current
-    round_seconds = review.round_seconds(current)
-    if review.compute + round_seconds <= rule.TOLERANCE * review.compute:
-        return DDP()
-    return LocalSGD(period=min(_MAX_LONE_PERIOD, math.ceil(round_seconds / (_LONE_OVERHEAD * review.compute))))
+
+    step: _Step
+    duration: float
+    interval: float
+    is_steady: bool
+
+    def link_seconds(self, compute: float) -> float:
+        """Return the time of the exchange and its commit. With look-ahead, it may first wait for the previous one."""
+        return max(0.0, min(self.duration - compute, self.interval))
 
 
-def standby_steps(trial_steps: float, remaining_steps: float, *, is_confirmed: bool) -> int:
-    """Return the steps after which a standby node of an elastic job is tried again.
+@dataclass(frozen=True, kw_only=True)
+class _Timing:
+    """The typical seconds of a step, of the slowest node's computing, and from there until the commit."""
 
-    Args:
-        trial_steps: The time that trying it costs the job, in steps.
-        remaining_steps: Infinite if the length of the job is not known.
-        is_confirmed: Whether it has been on standby before. A single measurement may be noise, so it is repeated soon.
+    step: float
+    compute: float
+    link: float
+    at_step: int
+
+
+class JobReview:
+    """Follows the steps and the commits of a job, and decides on its exchange and its standby nodes.
+
+    All times are on the clock of `JobRecord.time`.
     """
-    steps = math.ceil(trial_steps * (TRAINING_PER_RETRY if is_confirmed else PAYBACK))
-    if 2 * steps > remaining_steps:  # the rest of the job would not pay for the trial
-        return math.ceil(remaining_steps)
-    return steps
+
+    def __init__(self) -> None:
+        self._open_steps = deque[_Step](maxlen=2)
+        self._last_commit = 0.0
+        self._members = frozenset[str]()
+        self._rounds = deque[_TimedRound](maxlen=_MEASURED_ROUNDS)
+        self._recent_steps = deque[float](maxlen=_RECENT_STEPS)  # their seconds, with these members
+        self._timings: dict[Strategy, _Timing] = {}  # of each exchange, with these members
+        self._fast_nodes = frozenset[str]()  # exact gradients were last found to be best among these
+        self._seconds_by_members: dict[frozenset[str], float] = {}  # for the progress of one exact step
+        self._last_standby: tuple[tuple[str, ...], float] | None = None  # the nodes, and those seconds with them
+        self._has_hinted = False
+
+    def begin_step(self, record: JobRecord, index: int, exchange: Strategy, now: float) -> None:
+        """Call when the main node begins a step, also if it repeats it."""
+        if self._open_steps and (self._open_steps[-1].index == index or exchange != rule.LOOK_AHEAD):
+            self._open_steps.clear()
+        shares = {member.id: len(member.share) for member in record.members}
+        self._open_steps.append(_Step(index=index, start=now, exchange=exchange, shares=shares))
+
+    def review(self, record: JobRecord, exchange: Strategy, limits: Limits) -> Decision:
+        """Decide on the record of a commit, or on that of the job's start. `exchange` is the current one."""
+        has_new_round = self._add_round(record)
+        change = record.exchange_change
+        if change is not None and change.step >= record.step:  # the members may already be preparing for it
+            return Decision()
+        members = frozenset(member.id for member in record.members)
+        has_new_members = members != self._members
+        if has_new_members:
+            self._begin_with(members)
+        timing = self._timing(record, exchange) if has_new_round else None
+        if len(members) == 1:
+            recalled = () if timing is None else self._remember(timing.step)
+            return Decision(exchange=_exchange_while_alone(record, limits), recalled=recalled)
+
+        four_bits = _four_bit_exchange(record, limits)
+        if has_new_members and members <= self._fast_nodes:
+            return Decision(exchange=rule.EXACT)
+        if has_new_members and limits.gradient_bytes > SMALL_GRADIENT_BYTES:
+            return Decision(exchange=four_bits, reason="the links are not known to be fast")
+        if exchange not in (rule.EXACT, four_bits):
+            return Decision(exchange=four_bits, reason="that suits these nodes and their data")
+        if timing is None:
+            return Decision()
+        if four_bits != rule.EXACT:
+            decision = self._choose_exchange(record, exchange, four_bits, timing)
+            is_exact = (decision.exchange or exchange) == rule.EXACT
+            self._fast_nodes = members if is_exact else frozenset()
+            if decision.exchange is not None:
+                return decision
+        return self._choose_members(record, exchange, timing)
+
+    # --- measuring ---
+
+    def _add_round(self, record: JobRecord) -> bool:
+        """Return False if the commit is not that of a step, or if the members have changed during the step."""
+        if not self._open_steps:
+            return False
+        step = self._open_steps.popleft()
+        duration = record.time - step.start
+        interval = record.time - self._last_commit
+        self._last_commit = record.time
+        if step.shares.keys() != {member.id for member in record.members}:
+            return False
+        if self._rounds and self._rounds[-1].step.shares.keys() != step.shares.keys():
+            self._rounds.clear()
+            self._recent_steps.clear()
+        previous = self._rounds[-1].step if self._rounds else None
+        is_steady = previous is not None and (previous.exchange, previous.shares) == (step.exchange, step.shares)
+        self._rounds.append(_TimedRound(step=step, duration=duration, interval=interval, is_steady=is_steady))
+        self._recent_steps.append(interval if is_steady else min(duration, interval))
+        return True
+
+    def _begin_with(self, members: frozenset[str]) -> None:
+        self._members = members
+        self._timings.clear()
+        self._seconds_by_members = {known: time for known, time in self._seconds_by_members.items() if known < members}
+
+    def _timing(self, record: JobRecord, exchange: Strategy) -> _Timing | None:
+        """Return the times of the current exchange, or None until they are beyond doubt."""
+        links = []
+        compute = None
+        for each in self._rounds:
+            compute = _compute_seconds(record, each.step.shares)
+            if compute is not None and (each.step.exchange == rule.EXACT) == (exchange == rule.EXACT):
+                links.append(each.link_seconds(compute))
+        if compute is None or len(links) < _ROUNDS_IF_OBVIOUS:
+            return None
+
+        # A slow node delays the steps until it has a smaller share, which says nothing about its use.
+        is_balanced = record.next_shares_step is None and record.imbalanced_since is None
+        # Noise only adds to the time of a round, so the shortest one shows the link.
+        if is_balanced and len(links) == _MEASURED_ROUNDS and all(each.is_steady for each in self._rounds):
+            step = median_low(each.interval for each in self._rounds)
+            link = min(*links, step if exchange == rule.LOOK_AHEAD else max(0.0, step - compute))
+            return _Timing(step=step, compute=compute, link=link, at_step=record.step)
+
+        link = min(links[-_ROUNDS_IF_OBVIOUS:])
+        if len(record.members) > 1 and link > rule.MIN_GAIN * max(compute, self._seconds_alone(record)):
+            step = link if exchange == rule.LOOK_AHEAD else compute + link
+            return _Timing(step=step, compute=compute, link=link, at_step=record.step)
+        return None
+
+    def _seconds_alone(self, record: JobRecord) -> float:
+        """Return the step time of the main node alone: as measured, or else from its speed."""
+        measured = self._seconds_by_members.get(frozenset([record.main_id]))
+        if measured is not None:
+            return measured
+        return _compute_seconds(record, {record.main_id: record.spec.batch or 0}) or 0.0
+
+    # --- deciding ---
+
+    def _choose_exchange(self, record: JobRecord, exchange: Strategy, four_bits: Strategy, timing: _Timing) -> Decision:
+        first = self._timings.setdefault(exchange, timing)
+        has_other_link = max(first.link, timing.link) > _CHANGED_LINK_RATIO * min(first.link, timing.link)
+        if has_other_link and timing.at_step >= first.at_step + _STEPS_BETWEEN_TRIALS:
+            self._timings = {exchange: timing}
+
+        is_link_cheap = timing.compute + timing.link <= rule.TOLERANCE * timing.compute
+        reason = f"the link takes {format_time(timing.link)} in a step of {format_time(timing.step)}"
+        if exchange == rule.EXACT:
+            tried = self._timings.get(four_bits)
+            if is_link_cheap or (tried is not None and not _estimate(record, four_bits, tried).beats(timing.step)):
+                return Decision()
+            self._timings[exchange] = timing
+            return Decision(exchange=four_bits, reason=reason)
+
+        # An exact round takes between one and eight times as long as this one, so only a trial can tell.
+        tried = self._timings.get(rule.EXACT)
+        if tried is not None and not _estimate(record, four_bits, timing).beats(tried.step):
+            reason = f"four bits took {format_time(timing.step)} a step, against {format_time(tried.step)}"
+        elif tried is not None or not is_link_cheap:
+            return Decision()
+        self._timings[exchange] = timing
+        return Decision(exchange=rule.EXACT, reason=reason)
+
+    def _choose_members(self, record: JobRecord, exchange: Strategy, timing: _Timing) -> Decision:
+        seconds = _estimate(record, exchange, timing).time_to_target
+        recalled = self._remember(seconds)
+        if not _shares_one_dataset(record) or not self._members.isdisjoint(record.standby):
+            return Decision(recalled=recalled)
+        fewer = {known: time for known, time in self._seconds_by_members.items() if known < self._members}
+        fewer[frozenset([record.main_id])] = self._seconds_alone(record)
+        best = min(fewer, key=fewer.__getitem__)
+        self._hint(record, exchange, timing, min(seconds, fewer[best]))
+        # A few slow steps do not outweigh the gain of those before them.
+        recent_seconds = seconds * fmean(self._recent_steps) / timing.step
+        if min(seconds, recent_seconds) <= fewer[best] or not _can_take_batch(record, best):
+            return Decision(recalled=recalled)
+
+        others = [member for member in record.members if member.id not in best]
+        logger.warning(
+            "A step takes %s with %s, against about %s without, so the job continues without for now",
+            format_time(timing.step),
+            ", ".join(member.name for member in others),
+            format_time(fewer[best]),
+        )
+        standby = tuple(member.id for member in others)
+        self._last_standby = (standby, seconds)
+        last_steps = [timing.step] * _STEPS_TO_LEAVE
+        lost = sum(max(0.0, step - fewer[best]) for step in [*self._recent_steps, *last_steps])
+        exact_round = timing.link if exchange == rule.EXACT else _EXACT_BYTES_RATIO * timing.link
+        return Decision(standby=standby, trial_seconds=lost + _GRADIENTS_PER_DOWNLOAD * exact_round)
+
+    def _remember(self, seconds: float) -> tuple[str, ...]:
+        """Note the time of the current members. Return any nodes whose standby has turned out to be a mistake."""
+        self._seconds_by_members[self._members] = seconds
+        if self._last_standby is None or not self._members.isdisjoint(self._last_standby[0]):
+            return ()
+        nodes, seconds_with_them = self._last_standby
+        self._last_standby = None
+        return nodes if rule.TOLERANCE * seconds_with_them < seconds else ()
+
+    def _hint(self, record: JobRecord, exchange: Strategy, timing: _Timing, time_to_beat: float) -> None:
+        if self._has_hinted or exchange == rule.EXACT:
+            return
+        latency = min(timing.link, _ASSUMED_LATENCY)
+        suggestion = suggest_local_steps(
+            compute=(record.spec.batch or 0) / sum(member.speed or 0.0 for member in record.members),
+            transfer=timing.link - latency,
+            latency=latency,
+            replicas=_num_replicas(record),
+            steps=record.spec.steps,
+            time_to_beat=time_to_beat,
+        )
+        if suggestion is not None:
+            self._has_hinted = True
+            logger.warning("Hint: the strategy %s", suggestion)
 
 
-def keeps_stream_for_lost_node(review: Review, current: Strategy, record: JobRecord) -> bool:
-    """Return whether a lone node keeps its streaming local SGD for now, because another node may return soon.
-
-    After a change, that node's return would pause the job, take a few uncompressed steps, and need a second change.
-    """
-    is_stream = isinstance(current, LocalSGD) and current.delay > 0
-    if not is_stream or review.step_seconds > rule.TOLERANCE * review.compute:
-        return False
-    departures = [event for event in record.events if event.kind in ("failed", "left")]
-    return any(record.time - event.time < _RETURN_SECONDS for event in departures)
+def _exchange_while_alone(record: JobRecord, limits: Limits) -> Strategy:
+    """A single replica encodes nothing, so four bits are exact for it. It is then ready for a node on any link."""
+    is_ready_for_others = _num_replicas(record) == 1 or bool(record.joining)
+    if is_ready_for_others and limits.allows_four_bits and limits.gradient_bytes > SMALL_GRADIENT_BYTES:
+        return rule.BLOCKING
+    return rule.EXACT
 
 
-def is_faster_with_standby(proposal: Proposal, review: Review, current: Strategy) -> bool:
-    """Return whether the job is predicted to gain from the proposal's standby, compared with its measured steps.
+def _four_bit_exchange(record: JobRecord, limits: Limits) -> Strategy:
+    """Return the exchange for a link that costs more than a tenth of a step."""
+    if not limits.allows_four_bits:
+        return rule.EXACT
+    needed = _GRADIENTS_IN_FREE_MEMORY * limits.gradient_bytes
+    has_room = all(member.free_memory is None or member.free_memory >= needed for member in record.members)
+    if limits.allows_look_ahead and has_room and _shares_one_dataset(record):
+        return rule.LOOK_AHEAD
+    return rule.BLOCKING
 
-    A new choice prefers fewer nodes unless more are clearly faster. That is no reason to slow down a running job.
-    """
-    factor = rule.step_factor(current, replicas=review.num_replicas)
-    return proposal.step_seconds < factor * review.step_seconds
+
+def _shares_one_dataset(record: JobRecord) -> bool:
+    return record.spec.batch is not None and not any(member.local_samples for member in record.members)
 
 
-def is_similar(first: Strategy, second: Strategy) -> bool:
-    """Return whether two exchanges differ too little for a change to be worth its cost."""
-    if isinstance(first, DDP) and isinstance(second, DDP):
-        return replace(first, bucket_size=second.bucket_size) == second
-    if isinstance(first, LocalSGD) and isinstance(second, LocalSGD):
-        shorter, longer = sorted([first.period, second.period])
-        return first.codec == second.codec and longer < _SIMILAR_PERIOD_RATIO * shorter
-    return False
+def _num_replicas(record: JobRecord) -> int:
+    return sum(member.shards.count(0) for member in record.members)
+
+
+def _can_take_batch(record: JobRecord, node_ids: frozenset[str]) -> bool:
+    limits = [member.max_share for member in record.members if member.id in node_ids]
+    return None in limits or sum(limit or 0 for limit in limits) >= (record.spec.batch or 0)
+
+
+def _estimate(record: JobRecord, exchange: Strategy, timing: _Timing) -> rule.Estimate:
+    factor = rule.step_factor(exchange, replicas=_num_replicas(record))
+    return rule.Estimate(step_time=timing.step, step_factor=factor, is_exact=exchange == rule.EXACT)
+
+
+def _compute_seconds(record: JobRecord, shares: dict[str, int]) -> float | None:
+    """Return how long the slowest member needs for its share, or None if a speed is not known yet."""
+    if record.spec.batch is None:  # each node loads its own batches
+        return max((report.compute_seconds for report in record.reports.values()), default=0.0) or None
+    seconds = 0.0
+    for member in record.members:
+        share = shares.get(member.id, 0)
+        if share > 0 and not member.speed:
+            return None
+        seconds = max(seconds, share / (member.speed or 1.0))
+    return seconds

@@ -4,20 +4,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from functools import partial
 
 import torch
 
-from geartrain.auto import rule
-from geartrain.auto.adaptive import AdaptiveHooks, exchange_of
-from geartrain.auto.choice import (
-    Choice,
-    choose,
-    choose_by_memory,
-    describe_forecast,
-    describe_untimed,
-    single_as_ddp,
-)
+from geartrain.auto.choice import RESUMED, Choice, choose, choose_by_memory, keep_choice, single_as_ddp
+from geartrain.auto.elastic_run import choose_for_elastic_run
 from geartrain.auto.hardware import (
     Hardware,
     device_memory,
@@ -25,12 +16,10 @@ from geartrain.auto.hardware import (
     untraced_workload,
     with_step_times,
 )
-from geartrain.auto.job import AutoJob, has_local_data, reads_own_data, supports_local_steps
-from geartrain.auto.review import AdaptationLimits
-from geartrain.auto.strategy import RESUMED, Auto
-from geartrain.checkpoint.files import CheckpointMetadata
+from geartrain.auto.job import AutoJob
+from geartrain.auto.strategy import Auto
 from geartrain.common.errors import InsufficientMemoryError
-from geartrain.core.context import AdapterFactory, Context
+from geartrain.core.context import Context
 from geartrain.core.membership import Members
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.sync.exchange_timer import GivesHint, StepSplit
@@ -38,7 +27,6 @@ from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import is_builtin
 from geartrain.core.task.large_model import min_replica_bytes
 from geartrain.core.task.meta_model import build_meta_model
-from geartrain.elastic.invite import Invite
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.cluster.spec import Cluster
@@ -55,9 +43,6 @@ from geartrain.trainer.run.device import select_device
 from geartrain.trainer.run.extensions import preflight_check
 from geartrain.trainer.run.options import RunOptions
 from geartrain.trainer.run.run import BaseRun, unchecked_copy
-
-_ALONE = "this node is alone so far, and the job will choose again when others join"
-_JOINED = "the job that this node joins already uses it"
 
 _MIN_STEPS_TO_MEASURE = 10
 
@@ -77,15 +62,9 @@ def choose_for_run(request: ChoiceRequest) -> Resolution:
     """Return the strategy and the batch split that `auto` chooses. Under a launcher, all processes call this."""
     auto = request.run.strategy
     assert isinstance(auto, Auto), "this chooser is registered only for auto"
+    if request.elastic is not None:
+        return choose_for_elastic_run(request.run, request.options, request.task, request.checkpoint, request.elastic)
     choice = _Chooser(auto, request).choose()
-    create_adapter = _adapter_factory(auto, request, choice)
-    if request.elastic is not None:  # the job divides its batch itself
-        return Resolution(
-            strategy=choice.strategy,
-            choice=choice.lines(),
-            forecast=choice.forecast,
-            create_adapter=create_adapter,
-        )
     return Resolution(
         strategy=choice.strategy,
         active_ranks=choice.active_ranks or _saved_ranks(request),
@@ -93,7 +72,6 @@ def choose_for_run(request: ChoiceRequest) -> Resolution:
         saves_speeds=choice.speeds is not None,
         choice=choice.lines(),
         forecast=choice.forecast,
-        create_adapter=create_adapter,
     )
 
 
@@ -105,33 +83,6 @@ def _saved_ranks(request: ChoiceRequest) -> tuple[int, ...] | None:
     return None
 
 
-def _adapter_factory(auto: Auto, request: ChoiceRequest, choice: Choice) -> AdapterFactory | None:
-    """Return what changes the exchange during the run, or None if nothing could be a reason to."""
-    strategy = choice.strategy
-    if exchange_of(strategy) is None or request.run.task is None:
-        return None
-    is_elastic = request.elastic is not None
-    # A fixed cluster needs one only to watch local steps for drift, or to carry the earlier changes of a resumed run.
-    if not is_elastic and strategy.effect != "local" and request.checkpoint is None:
-        return None
-    task = request.task
-    limits = AdaptationLimits(
-        exact=auto.exact,
-        steps=request.options.steps,
-        allows_local_steps=supports_local_steps(task, build_meta_model(task)),
-        has_own_data=reads_own_data(task, request.run.workers, request.run.batch, is_elastic=is_elastic),
-        has_local_data=has_local_data(task),
-        allows_gradients=not (strategy.splits_model and task.autocast == torch.float16),
-    )
-    return partial(
-        AdaptiveHooks,
-        chooser=str(auto),
-        first=strategy,
-        limits=limits,
-        forecast=choice.forecast,
-    )
-
-
 @dataclass(frozen=True)
 class _Chooser:
     """Chooses for one run."""
@@ -140,13 +91,14 @@ class _Chooser:
     request: ChoiceRequest
 
     def choose(self) -> Choice:
-        """Return the choice: that of the checkpoint, that of the job, or a new one."""
+        """Return the choice: that of the checkpoint, or a new one."""
         start = self.request.checkpoint
         if start is None:
             return self._choose_anew()
-        kept = self._saved_choice(start)
+        strategy = keep_choice(start.run.get("strategy"), exact=self.auto.exact)
+        kept = Choice(strategy=strategy, headline=RESUMED, reasons={}, forecast=start.forecast)
         has_peers = self.request.run.workers > 1 and _saved_ranks(self.request) is None
-        if has_peers or self.request.elastic is not None:
+        if has_peers:
             kept = replace(kept, strategy=single_as_ddp(kept.strategy))
         if start.worker_speeds is None:
             return kept
@@ -158,20 +110,6 @@ class _Chooser:
             return replace(kept, speeds=tuple(start.worker_speeds))
         return replace(kept, speeds=self._choose_anew().speeds)
 
-    def _saved_choice(self, start: CheckpointMetadata) -> Choice:
-        """Return the checkpoint's strategy and figures, with the cost in quality at this run's length."""
-        strategy = self.auto.keep(start.run.get("strategy"))
-        steps = self.request.options.steps
-        if start.forecast is None:
-            replicas = self.request.run.workers
-            if self.request.elastic is not None:  # the other nodes are not known yet
-                replicas *= 2
-            reasons = describe_untimed(exchange_of(strategy) or strategy, steps=steps, replicas=replicas)
-            return Choice(strategy=strategy, headline=RESUMED, reasons=reasons)
-        loss_increase = rule.loss_increase_at(start.forecast.step_factor, steps=steps)
-        forecast = replace(start.forecast, steps=steps, loss_increase=loss_increase)
-        return Choice(strategy=strategy, headline=RESUMED, reasons=describe_forecast(forecast), forecast=forecast)
-
     def _choose_anew(self) -> Choice:
         run = self.request.run
         if run.engine == "simulated" and self.request.workload is not None:
@@ -179,13 +117,6 @@ class _Chooser:
             return self._choose_checked(job)
 
         launch = current_launch(run.engine)
-        elastic = self.request.elastic
-        if elastic is not None and not elastic.is_main:
-            from geartrain.elastic.lookup import look_up_job  # other runs need no NATS client
-
-            running = launch.on_rank_zero(lambda: look_up_job(Invite.load(elastic.invite), elastic.timeout))
-            return self._choice_of_job(running.strategy)
-
         nominal = min(launch.all_gather(self._nominal_hardware()), key=lambda hardware: hardware.memory)
         job = self._job_on(nominal)
         plain = CostCache(job.workload).evaluate(DDP(), job.placement, job.batch, job.compute_model)
@@ -207,20 +138,24 @@ class _Chooser:
         found: Hardware = launch.on_rank_zero(lambda: record.results[0])
         return self._choose_checked(self._job_on(found)).with_reason("Measured", found.describe())
 
-    def _choice_of_job(self, strategy: str) -> Choice:
-        """Adopt the strategy of an elastic job. Its figures arrive with the job's state, and are printed then."""
-        return Choice(strategy=self.auto.keep(strategy), headline=_JOINED, reasons={})
-
     def _choose_checked(self, job: AutoJob) -> Choice:
-        """Choose for `job`, but use a paper's method, or split the user's model, only after a preflight check."""
+        """Choose for `job`, but use a paper's method, look-ahead or a split model only after a preflight check."""
         choice = choose(job)
-        if job.task is None or is_builtin(job.task) or not (choice.strategy.splits_model or choice.method):
+        looks_ahead = choice.strategy.effect == "late"
+        if (
+            job.task is None
+            or is_builtin(job.task)
+            or not (choice.strategy.splits_model or choice.method or looks_ahead)
+        ):
             return choice
         run = self.request.run
         workers = run.workers if choice.active_ranks is None else len(choice.active_ranks)
         chosen_run = unchecked_copy(run, strategy=choice.strategy, workers=workers)
         launch = current_launch(run.engine)
         findings = launch.on_rank_zero(lambda: preflight_check(chosen_run, self.request.options, is_resumed=False))
+        if looks_ahead:
+            has_raised = any(finding.has_raised for finding in findings)
+            return self._choose_checked(replace(job, allows_look_ahead=False)) if has_raised else choice
         warnings = [finding.message for finding in findings if finding.is_warning]
         if choice.method is not None and any(finding.is_warning or finding.has_raised for finding in findings):
             return self._choose_checked(replace(job, allows_methods=False))
@@ -254,8 +189,6 @@ class _Chooser:
         return self.request.workload is not None or min_replica_bytes(self.request.task) < hardware.memory
 
     def _reason_not_to_measure(self, step_time: float) -> str | None:
-        if self.request.elastic is not None:
-            return _ALONE
         if self.request.run.workers == 1:
             return "one worker has nothing to exchange"
         if self.request.run.engine != "real":
@@ -276,8 +209,6 @@ class _Chooser:
             cluster = hardware.cluster()
             if "batch_split" in run.cluster.model_fields_set:
                 cluster = cluster.model_copy(update={"batch_split": run.cluster.batch_split})
-        if self.request.elastic is not None:
-            cluster = cluster.model_copy(update={"batch_split": "speed"})
         workload = self.request.workload
         compute_model = self.request.compute_model
         is_trace_misleading = workload is not None and self._is_trace_misleading(workload, cluster, hardware)
@@ -289,10 +220,9 @@ class _Chooser:
                 seconds = min(hardware.step_times) / hardware.samples
             workload = untraced_workload(model, device, seconds)
             compute_model = Roofline()
-        batch = max(run.batch, len(hardware.nodes))  # an elastic job may have more workers than samples
         placement = with_step_times(cluster, hardware, workload, compute_model)
-        set_node_speeds(placement, workload, batch, compute_model)
-        job = self._job(workload, placement, compute_model, batch)
+        set_node_speeds(placement, workload, run.batch, compute_model)
+        job = self._job(workload, placement, compute_model, run.batch)
         return replace(job, allows_splitting=False) if is_trace_misleading else job
 
     def _is_trace_misleading(self, workload: Workload, cluster: Cluster, hardware: Hardware) -> bool:
@@ -323,9 +253,8 @@ class _Chooser:
             task=self.request.task if is_trained else None,
             steps=steps if is_trained else None,  # the steps of a workload stand for a long run
             exact=self.auto.exact,
-            disk_by_rank=self.request.disks.leader_by_rank if self.request.elastic is None else (),
-            is_elastic=self.request.elastic is not None,
-            keeps_all_nodes=self.request.elastic is not None or self.request.checkpoint is not None,
+            disk_by_rank=self.request.disks.leader_by_rank,
+            keeps_all_nodes=self.request.checkpoint is not None,
         )
 
 

@@ -9,6 +9,7 @@ from functools import cached_property
 from geartrain.auto import rule
 from geartrain.auto.candidates import AutoCandidate, CandidateSearch
 from geartrain.auto.job import AutoJob
+from geartrain.auto.local_steps import LocalSteps
 from geartrain.auto.methods import MethodSearch
 from geartrain.auto.subsets import NodeSubsets, Ranks
 from geartrain.common.errors import InsufficientMemoryError
@@ -40,17 +41,18 @@ class AutoSearch:
         candidates = list(self._exact_candidates)
         if self._job.exact:
             return _apply_rule(candidates)
-        exact_time = _shortest_time(candidates)
-        time_to_beat = exact_time / rule.MIN_GAIN
-        inexact: list[AutoCandidate] = []
-        for ranks in self._worker_sets:
-            if self._subsets.ideal_step_time(ranks) >= time_to_beat:
-                continue
-            for search in self._searches_on(ranks):
-                inexact += search.inexact(time_to_beat, exact_time)
-                time_to_beat = min(time_to_beat, _shortest_time(inexact))
-        inexact.sort(key=lambda candidate: candidate.step_factor)
-        return _apply_rule(candidates + inexact)
+        time_to_beat = _shortest_time(candidates) / rule.TOLERANCE
+        for ranks in reversed(self._worker_sets):  # the rule prefers the earlier of similar candidates
+            if self._subsets.ideal_step_time(ranks) < time_to_beat:
+                for search in self._searches_on(ranks):
+                    candidates += search.four_bits(time_to_beat)
+        return _apply_rule(candidates)
+
+    def suggest_local_steps(self, best: AutoCandidate) -> LocalSteps | None:
+        """Return a setting of `local_sgd` on all workers that would be much faster than `best`, if there is one."""
+        if self._job.exact or not self._job.can_look_ahead:  # what rules out look-ahead rules out local steps too
+            return None
+        return self._searches_on(self._job.all_ranks)[-1].suggest_local_steps(best.time_to_quality)
 
     def best_exact(self) -> AutoCandidate:
         """Return the best exact candidate. Raises `InsufficientMemoryError` if there is none."""
@@ -120,7 +122,7 @@ class AutoSearch:
                 if overlapped is not None:
                     candidates.append(overlapped)
 
-        # Splitting a model restricts the user's code, so it must be needed or gain as much as a lossy exchange.
+        # Splitting a model restricts the user's code, so it must be needed or gain much.
         time_to_beat = _shortest_time(each for each in candidates if each.has_spare_memory) / rule.MIN_GAIN
         for ranks in worker_sets:
             if self._subsets.ideal_step_time(ranks) >= time_to_beat:

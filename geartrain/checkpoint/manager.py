@@ -90,7 +90,7 @@ class CheckpointConfig:
         rebuilt: The frozen parameters to leave out; see `find_rebuilt_parameters`.
         active_ranks: See `Trainer`. A resumed run keeps them.
         worker_speeds: Those that were chosen for the shares of the batch, if a resumed run is to keep them.
-        forecast: What `auto` expects of its choice. A resumed run prints it.
+        forecast: What `auto` expects of its choice.
     """
 
     folder: Path
@@ -568,7 +568,7 @@ class CheckpointManager:
             "metrics": {name: value for name, value in (metrics or {}).items() if math.isfinite(value)},
             "loss_exploded": loss_exploded,
         }
-        forecast = self._config.forecast if ctx.adapter is None else ctx.adapter.forecast
+        forecast = self._config.forecast
         if forecast is not None:
             metadata["forecast"] = asdict(forecast)
         if self._config.active_ranks is not None:

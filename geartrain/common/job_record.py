@@ -66,6 +66,30 @@ class JobSpec(Message):
     settings: dict[str, JsonValue] = {}
 
 
+class ExchangeChange(Message):
+    """New values of two fields of the `JobSpec`, which apply from the step `step` on. `reason` is for the user."""
+
+    step: NonNegativeInt
+    strategy: str
+    repeats_steps: bool
+    reason: str = ""
+
+
+class Advice(Message):
+    """What the main node's `JobAdapter` wants of a commit. It never crosses the network.
+
+    Attributes:
+        standby: The IDs of members without which the job is faster.
+        trial_seconds: What it will cost the job to try one of them again.
+        recalled: The IDs of nodes whose standby should end now.
+    """
+
+    change: ExchangeChange | None = None
+    standby: tuple[str, ...] = ()
+    trial_seconds: float = 0.0
+    recalled: tuple[str, ...] = ()
+
+
 class ReplicaSummary(Message):
     """Random projections of the weights that should be equal on all nodes; see `training.projection.Projection`."""
 
@@ -133,7 +157,6 @@ class Report(Message):
         is_result_finite: Whether the result of the exchange was finite.
         replica: Its weights before the round is applied. None if there is nothing to compare.
         value: Its argument of `ElasticNode.all_gather`.
-        new_strategy: Its arguments of `ElasticNode.change_strategy`.
     """
 
     samples: NonNegativeInt = 0
@@ -159,7 +182,6 @@ class Report(Message):
     is_result_finite: bool = True
     replica: ReplicaSummary | None = None
     value: JsonValue = None
-    new_strategy: tuple[str, bool] | None = None
 
     @property
     def is_finite(self) -> bool:
@@ -175,6 +197,7 @@ class Member(Message):
         name, device: Labels for the user.
         shards: The shard of the model that each of its workers holds.
         speed: Samples per second of compute, or None until it is measured.
+        free_memory: The bytes of host memory that each of its workers could still allocate when it began.
         max_share: See `Report`.
         min_share, local_samples, needs_share: See `Capacity`.
         data_id: Identifies its own data, also in a later launch. The job keeps its position under this name.
@@ -190,6 +213,7 @@ class Member(Message):
     device: str = ""
     shards: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
     speed: float | None = None
+    free_memory: NonNegativeInt | None = None
     max_share: NonNegativeInt | None = None
     min_share: PositiveInt = 1
     local_samples: PositiveInt | None = None
@@ -265,6 +289,7 @@ class JobRecord(Message):
             shares apply from this step on.
         is_delayed: Whether members may have begun that step before they learn of the commit, as with look-ahead.
         next_shares_step: The step from which their next shares apply, if a change is planned.
+        exchange_change: The latest change of the strategy, which may lie ahead.
         imbalanced_since: The step since which other shares would have been clearly faster, if they would.
         pause_step: The step before which the members wait, such as for joining nodes, if they must.
         end_step: The steps after which the main node has begun to end the job, if it has.
@@ -296,6 +321,7 @@ class JobRecord(Message):
     step: NonNegativeInt = 0
     is_delayed: bool = False
     next_shares_step: NonNegativeInt | None = None
+    exchange_change: ExchangeChange | None = None
     imbalanced_since: NonNegativeInt | None = None
     pause_step: NonNegativeInt | None = None
     end_step: NonNegativeInt | None = None
@@ -342,7 +368,11 @@ class JobRecord(Message):
         return self.reports[self.main_id].has_skipped or any(report.has_overflow for report in self.reports.values())
 
     def at_step(self, step: int) -> JobRecord:
-        """Return the record with the shares of `step`, which may be the planned ones."""
+        """Return the record with the shares and the strategy of `step`, which may be the planned ones."""
+        change = self.exchange_change
+        if change is not None and step >= change.step and self.spec.strategy != change.strategy:
+            spec = self.spec.replace(strategy=change.strategy, repeats_steps=change.repeats_steps)
+            return self.replace(spec=spec).at_step(step)
         if self.next_shares_step is None or step < self.next_shares_step:
             return self
         members = []

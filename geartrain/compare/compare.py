@@ -11,7 +11,6 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, TypeVar
 
-from geartrain.auto.rule import ASSUMED_STEPS, MIN_PERIODS
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import track_input_files
@@ -368,8 +367,6 @@ def _with_single_on_one_worker(runs: Sequence[Run]) -> list[Run]:
 
 def _default_steps(runs: Sequence[Run], has_target: bool) -> int:
     periods = [run.strategy.steps_per_period for run in runs]
-    if runs[0].task is None and any(run.strategy.effect == "chosen" for run in runs):
-        periods.append(ASSUMED_STEPS // MIN_PERIODS)  # the longest that `auto` chooses for a workload
     longest = _longest_covered(periods)
     profiling_steps = _longest_covered(CostModel.of(run.strategy).warmup_steps for run in runs)
     if has_target:

@@ -129,12 +129,6 @@ def _measure(
     result = initial_result(setup, run, options, startup, prepared)
     if result.chosen is not None:
         result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
-    for change in result.changes[-1:]:
-        result = result.replace(notes=(*result.notes, f"{run.strategy} changed {change}"))
-        if not options.has_target:
-            result = result.with_setup(
-                warmup_steps=result.setup.warmup_steps + CostModel.of(trainer.strategy).warmup_steps
-            )
     if run.task is not None:  # lost overlap, for example, changes a ranking but no model
         result = result.with_warnings(run.strategy.warnings_for_task(run.task))
     if _is_exact_special_case(trainer, run.workers):

@@ -4,30 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
-
-if TYPE_CHECKING:
-    from geartrain.core.results.forecast import Forecast
+from typing import Any, Protocol
 
 
 @dataclass(frozen=True, kw_only=True)
 class StrategyChange:
-    """A decision of `auto` during a run.
+    """A change of the exchange of an elastic job under `auto`.
 
     Attributes:
         step: The number of steps that were complete.
-        strategy: The strategy from then on. It is the previous one if only nodes were put on standby.
+        strategy: The strategy from then on.
         effect: Its `Strategy.effect`.
         reason: What was measured, as text for the user.
-        baseline, quality: The comparison with the best single machine and the expected cost in quality, as text.
     """
 
     step: int
     strategy: str
     effect: str
     reason: str
-    baseline: str = ""
-    quality: str = ""
 
     def __str__(self) -> str:
         return f"after step {self.step}, {self.reason}; continuing with {self.strategy}"
@@ -60,14 +54,10 @@ class ExchangeAdapter(Protocol):
 
     @property
     def changes(self) -> Sequence[StrategyChange]:
-        """The job's changes so far, including those before this worker joined or resumed."""
-
-    @property
-    def forecast(self) -> Forecast | None:
-        """The latest figures for the current strategy, or None if it has been neither predicted nor timed."""
+        """The changes that this worker has seen, including those before it resumed."""
 
     def adapter_state_dict(self) -> dict[str, Any]:
         """Return what a checkpoint needs besides the state of the hooks."""
 
-    def load_adapter_state_dict(self, state: dict[str, Any] | None, step: int) -> None:
-        """Continue after `step` steps. `state` is None if the checkpoint is from a run without an adapter."""
+    def load_adapter_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `adapter_state_dict`."""

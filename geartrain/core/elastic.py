@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -30,9 +30,7 @@ from geartrain.core.membership import Members, Membership, SharedState
 from geartrain.core.model.local_shards import local_tensor
 
 if TYPE_CHECKING:
-    from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
-
-_Measured = TypeVar("_Measured")
+    from geartrain.common.job_record import Advice, JobRecord, JobSpec, Member, Report
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,6 +183,16 @@ def load_optimizer_options(optimizer: Optimizer, groups: Sequence[Mapping[str, A
             group[name] = adapt_option(group.get(name), value)
 
 
+class JobAdapter(Protocol):
+    """Changes the exchange and the standby nodes of a job while it runs, as `auto` does."""
+
+    def review(self, record: JobRecord) -> Advice:
+        """Called on the main node's first worker, in any thread, before it publishes its first record or a commit."""
+
+    def follow(self, record: JobRecord, step: int) -> None:
+        """Called on all workers of all members before each step, to apply `record.exchange_change` when it is due."""
+
+
 class ElasticNode(ABC):
     """This node's place in the job. All its workers call the methods at the same points, unless stated otherwise.
 
@@ -197,6 +205,7 @@ class ElasticNode(ABC):
         is_main: Whether this is the main node.
         seed: Equal on the workers of this node, and different on other nodes.
         record: The newest record whose state this node has had. Equal on its workers, and None until it has joined.
+        adapter: A strategy may set this before `begin`.
         has_left: Whether this node has left the job for good. The loop must then save and stop.
         failure: Why it has left, unless it was told to, or its loop has ended before the job.
         final_step: The number of the job's steps, once it has ended and this node has the final model.
@@ -207,6 +216,7 @@ class ElasticNode(ABC):
     is_main: bool
     seed: int
     record: JobRecord | None = None
+    adapter: JobAdapter | None = None
     has_left = False
     failure: str | None = None
     final_step: int | None = None
@@ -283,14 +293,6 @@ class ElasticNode(ABC):
         This is a round, so all members must call it at the same point, and all get the same list. A node that has
         dropped out gets None.
         """
-
-    @abstractmethod
-    def run_round(self, purpose: str, run: Callable[[Members], _Measured]) -> _Measured | None:
-        """Call `run` on all members, and again if one is lost. So it must change no state. See `all_gather`."""
-
-    @abstractmethod
-    def change_strategy(self, strategy: str, *, repeats_steps: bool) -> bool:
-        """Commit new values of these fields of the `JobSpec`. Return False if this node has dropped out instead."""
 
     @abstractmethod
     def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.common.errors import NodeRefusedError
-from geartrain.common.job_record import EventKind, JobPhase, JobRecord, JobSpec, Member, Report, StandbyReason
+from geartrain.common.job_record import Advice, EventKind, JobPhase, JobRecord, JobSpec, Member, Report, StandbyReason
 from geartrain.elastic import rules
 from geartrain.elastic.heartbeat import (
     DISCOVERY_SECONDS,
@@ -66,6 +66,7 @@ class Coordinator(RoundProtocol):
         origin: Identifies the initial state, if other nodes may have it without a download.
         saved: Fields of the `JobRecord` that come from a checkpoint.
         min_nodes: Training waits while the job has fewer nodes.
+        review: See `JobAdapter.review`.
     """
 
     latest: JobRecord
@@ -81,12 +82,14 @@ class Coordinator(RoundProtocol):
         saved: Mapping[str, Any] | None = None,
         timeout: float,
         min_nodes: int = 1,
+        review: Callable[[JobRecord], Advice] | None = None,
         clock: Callable[[], float] = time.time,
         new_id: Callable[[], str] = random_id,
     ) -> None:
         super().__init__(transport, node, timeout, clock)
         self.step = step
         self._min_nodes = min_nodes
+        self._review = review
         self._new_id = new_id
         self._presences: dict[str, Presence] = {}  # of the nodes that are alive or have left
         self._mentioned: set[str] = set()  # the nodes whose refusal or departure is an event
@@ -149,7 +152,8 @@ class Coordinator(RoundProtocol):
         limit = QUIET_SECONDS if self._transport.error else _MAX_START_SECONDS
         if self._transport.listening_seconds() < DISCOVERY_SECONDS and self._stopwatch.seconds < limit:
             return False
-        self._publish(self._with_joining(self.latest.replace(phase=JobPhase.TRAINING), _JOINING_STATES))
+        record = self._with_joining(self.latest.replace(phase=JobPhase.TRAINING), _JOINING_STATES)
+        self._publish(self._with_advice(record))
         return True
 
     def _poll_members(self, is_finishing: bool) -> StepAction:
@@ -326,6 +330,7 @@ class Coordinator(RoundProtocol):
             record = rules.reload_after_skip(repair_drift(record, reports, self._clock()), reports)
             record = rules.assign_shares(record) if has_new_members else rules.balance_shares(record)
             record = self._with_joining(self._with_standby(record, reports), [NodeState.WAITING])
+            record = self._with_advice(record)
         self._cancel_round(record.replace(pause_step=record.open_step if self._needs_pause(record) else None))
         self.record = self.latest
 
@@ -363,6 +368,20 @@ class Coordinator(RoundProtocol):
                 self._standby.add_slow(member.id, record.step, now)
                 record = _on_standby(record, member, "slow")
         return record
+
+    def _with_advice(self, record: JobRecord) -> JobRecord:
+        if self._review is None or record.end_step is not None:
+            return record
+        advice = self._review(record)
+        if advice.change is not None:
+            record = record.replace(exchange_change=advice.change).at_step(record.step)
+        for node_id in advice.recalled:
+            self._standby.add_requested(node_id, record.step)
+        for member in record.members:
+            if member.id in advice.standby:
+                self._standby.add_unhelpful(member.id, advice.trial_seconds, self._stopwatch.seconds)
+                record = _on_standby(record, member, "requested")
+        return rules.assign_shares(record) if advice.standby else record
 
     def _remove_members_on_standby(self) -> None:
         """If a delayed round is always open, they instead complete it early, and then say that they stand by."""

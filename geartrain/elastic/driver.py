@@ -114,7 +114,7 @@ class ElasticDriver(ElasticLoop):
     All workers of a node call the methods at the same points, except for `fail`.
 
     Args:
-        steps_per_round: The usual number of steps between two exchanges, or None if it changes during the job.
+        steps_per_round: The usual number of steps between two exchanges.
 
     Attributes:
         step_weight: Corrects this node's weight in the current step, if its share does not give it exactly.
@@ -133,15 +133,15 @@ class ElasticDriver(ElasticLoop):
         spec: JobSpec,
         capacity: NodeCapacity,
         *,
-        steps_per_round: int | None = 1,
+        steps_per_round: int = 1,
     ) -> None:
         super().__init__(model, optimizers, spec)
         assert ctx.elastic is not None, "the context has joined a job"
         self.node = ctx.elastic
         self._loop = loop
         self._capacity = capacity
-        self._has_long_rounds = steps_per_round is None or steps_per_round >= _LONG_ROUND_STEPS
-        self._loss_interval = math.ceil((steps_per_round or 1) / _MAX_LOSSES_PER_ROUND)
+        self._has_long_rounds = steps_per_round >= _LONG_ROUND_STEPS
+        self._loss_interval = math.ceil(steps_per_round / _MAX_LOSSES_PER_ROUND)
         self._meter = SpeedMeter()
         self._speed_report_step: int | None = None
         self._saved_local_position: int | None = None

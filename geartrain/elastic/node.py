@@ -165,6 +165,7 @@ class JobNode(NodeSession):
                 saved=self._saved,
                 timeout=self._timeout,
                 min_nodes=self._min_nodes,
+                review=None if self.adapter is None else self.adapter.review,
             )
             self._use_protocol(coordinator)
         else:
@@ -183,7 +184,11 @@ class JobNode(NodeSession):
         # Sets, because nodes may have different numbers of workers.
         all_shapes = sorted({worker_shapes for worker_shapes, _ in workers})
         all_values = sorted({worker_values for _, worker_values in workers})
-        origin = _digest([all_values, loop.order_checksum, loop.spec.strategy]) if loop.step == 0 else None
+        origin = (
+            _digest([all_values, loop.order_checksum, loop.spec.chooser or loop.spec.strategy])
+            if loop.step == 0
+            else None
+        )
         return _digest(all_shapes), origin
 
     # --- steps --------------------------------------------------------------------------------------------------------
@@ -205,6 +210,8 @@ class JobNode(NodeSession):
             self._assignment = replace(self._assignment, step=step)
         if self._assignment.fraction > 0:
             self._awaits_share = False
+        if self.adapter is not None:
+            self.adapter.follow(self.record, step)
         self._is_in_step = True
         return self._assignment
 
@@ -568,19 +575,15 @@ class JobNode(NodeSession):
         self._complete_open_round()
         return self._gather(f"gather in step {self._loop.step}", Report(value=value))
 
-    def change_strategy(self, strategy: str, *, repeats_steps: bool) -> bool:
-        self._complete_open_round()
-        if self.update_log is not None:  # a round without an update, so that followers get a new snapshot
-            self.update_log.num_rounds += 1
-        report = Report(new_strategy=(strategy, repeats_steps))
-        return self._gather(f"change in step {self._loop.step}", report) is not None
-
     def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
         if not any(self._workers.share(bool(tensors))):
             return {}
-        return self.run_round("average", lambda members: weighted_means(tensors, self._replica_weight(), members.group))
+        return self._run_round(
+            "average", lambda members: weighted_means(tensors, self._replica_weight(), members.group)
+        )
 
-    def run_round(self, purpose: str, run: Callable[[Members], _Result]) -> _Result | None:
+    def _run_round(self, purpose: str, run: Callable[[Members], _Result]) -> _Result | None:
+        """Call `run` on all members, and again if one is lost. So it must change no state."""
         self._complete_open_round()
         purpose = f"{purpose} in step {self._loop.step}"
         while (record := self._open_round(purpose)) is not None:
@@ -731,6 +734,7 @@ class JobNode(NodeSession):
                 membership.exchange.group.abort("a member has left")
                 self._close_exchange(membership.exchange)
         super().close(error)
+        self.adapter = None
         self._memberships = ()
         self._final_tensors = {}
 

@@ -125,9 +125,6 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
 
     samples = sum(report.samples for report in accepted)
     main = reports[record.main_id]
-    if main.new_strategy is not None:
-        strategy, repeats_steps = main.new_strategy
-        record = record.replace(spec=record.spec.replace(strategy=strategy, repeats_steps=repeats_steps))
     if main.job_samples:
         # A node may acknowledge a delayed round early. What it then seems to drop is made up in the next round.
         record = record.replace(dropped_samples=record.dropped_samples + main.job_samples - samples)

@@ -15,6 +15,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any, Literal
 
+import psutil
+
 from geartrain.common.devices import device_name
 from geartrain.common.errors import ConfigurationError, GeartrainError, NodeRefusedError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, StandbyReason
@@ -138,8 +140,13 @@ class NodeSession(ElasticNode):
         self._is_connected = True
 
     def _own_member(self) -> Member:
-        device = device_name(self._ctx.device)
-        return Member(id=self.id, name=socket.gethostname(), device=device, shards=(0,) * self._ctx.num_workers)
+        return Member(
+            id=self.id,
+            name=socket.gethostname(),
+            device=device_name(self._ctx.device),
+            shards=(0,) * self._ctx.num_workers,
+            free_memory=psutil.virtual_memory().available // self._ctx.num_workers,
+        )
 
     def _use_protocol(self, protocol: RoundProtocol) -> None:
         self._log = JobLog(protocol)

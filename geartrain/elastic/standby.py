@@ -12,7 +12,7 @@ FIRST_STANDBY_STEPS = 50
 """A node that was too slow for a share is tried again after this many steps. The wait doubles each time."""
 
 STANDBY_PER_PAUSE = 50
-"""It also waits this many times as long as the job has paused for its last download."""
+"""It also waits this many times as long as its return will delay the job, which limits that cost to 2 %."""
 
 FIRST_BACKOFF_SECONDS = 30.0
 """A late node may rejoin after this long. That doubles each time too, up to a limit."""
@@ -35,6 +35,7 @@ class StandbySchedule:
 
     def __init__(self) -> None:
         self._nodes = defaultdict[str, _NodeHistory](_NodeHistory)
+        self._last_trial_time = 0.0
 
     def note_pause(self, node_id: str, seconds: float) -> None:
         """Record for how long the members have paused for a node that has now joined."""
@@ -57,6 +58,18 @@ class StandbySchedule:
         history.return_time = now + STANDBY_PER_PAUSE * history.pause_seconds
         history.times_slow += 1
         history.idle_since = None
+
+    def add_unhelpful(self, node_id: str, trial_seconds: float, now: float) -> None:
+        """Begin the standby of a node without which the job is faster. Trying it again will cost `trial_seconds`.
+
+        Such nodes return one after the other. Their costs then do not add up, and each is judged by itself.
+        """
+        history = self._nodes[node_id]
+        wait = STANDBY_PER_PAUSE * (trial_seconds + history.pause_seconds) * 2**history.times_slow
+        self._last_trial_time = max(now, self._last_trial_time) + wait
+        history.return_step = 0
+        history.return_time = self._last_trial_time
+        history.times_slow += 1
 
     def add_requested(self, node_id: str, return_step: int) -> None:
         """Begin the standby of a node that has asked for it."""

@@ -317,7 +317,7 @@ def test_the_default_strategy_is_auto_and_the_first_worker_is_the_main_one():
         with gt.attach(*linear_job()) as job:
             return type(job.step_hooks).__name__, job.is_main
 
-    assert run(script) == [("AutoHooks", True), ("AutoHooks", False)]
+    assert run(script) == [("FixedLoopHooks", True), ("FixedLoopHooks", False)]
 
 
 def test_a_mean_can_be_weighted_by_the_samples_of_each_worker():

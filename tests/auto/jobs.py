@@ -18,10 +18,14 @@ SLOW = cpu_cluster(1, "1 Mbit/s", "1 ms")
 UNEQUAL = cpu_cluster(1, "1000 Gbit/s", "0 us", overrides={"nodes": [{"node": "machine-1", "speed": 1 / 3}]})
 
 
-def with_memory(cluster, memory):
+def with_device(cluster, **fields):
     (group,) = cluster.nodes
-    group = group.model_copy(update={"device": Device(**{**CORE, "memory": memory})})
+    group = group.model_copy(update={"device": Device(**{**CORE, **fields})})
     return cluster.model_copy(update={"nodes": (group,)})
+
+
+def with_memory(cluster, memory):
+    return with_device(cluster, memory=memory)
 
 
 def mlp(width=64):

@@ -8,14 +8,18 @@ from torch import nn
 
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
+from geartrain.auto import rule
 from geartrain.auto.choice import choose, parse_choice
 from geartrain.auto.job import AutoJob
+from geartrain.auto.search import AutoSearch
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.models.workloads import get_workload
 from tests.auto import jobs
-from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, mlp, with_memory
+from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, mlp, with_device, with_memory
+
+THIN = cpu_cluster(1, "100 Mbit/s", "20 us")
 
 
 def job_of(*args, **options):
@@ -32,21 +36,33 @@ def with_frozen_layer():
 
 def test_the_link_decides():
     assert choose(job_of(FAST)).strategy == gt.DDP()
-    assert choose(job_of(SLOW)).strategy.effect == "local"
-    assert choose(job_of(SLOW, exact=True)).strategy.effect == "exact"
+    assert choose(job_of(THIN)).strategy == rule.LOOK_AHEAD
+    assert choose(job_of(THIN, exact=True)).strategy.effect == "exact"
+
+
+def test_local_steps_are_only_a_hint_that_takes_the_time_it_states():
+    job = jobs.job_of(with_device(cpu_cluster(1, "40 kbit/s", "5 ms"), flops={"fp32": "0.02 GFLOP/s"}), steps=2000)
+    choice = choose(job)
+    assert choice.strategy.effect != "local"
+    suggestion = AutoSearch(job).suggest_local_steps(AutoSearch(job).best())
+    assert choice.reasons["Hint"] == str(suggestion)
+    hinted = gt.Run(task=job.task, cluster=job.placement.cluster, strategy=suggestion.strategy, workers=2, batch=256)
+    assert hinted.predict().step_time == pytest.approx(suggestion.step_time, rel=0.2)
+    assert "Hint" not in choose(replace(job, steps=8)).reasons
+    assert "Hint" not in choose(replace(job, exact=True)).reasons
 
 
 @pytest.mark.parametrize(
     ("task_options", "options"),
     [
-        ({}, {"steps": 10}),
+        ({"local_data": True}, {}),
         ({"partition": "sorted"}, {}),
         ({"model": with_frozen_layer, "after_step": lambda model, step: None}, {}),
         ({"model": with_batch_norm, "sync_batch_norm": True}, {}),
     ],
 )
-def test_some_jobs_exchange_in_every_step(task_options, options):
-    assert choose(job_of(SLOW, make_task(**task_options), **options)).strategy.effect == "lossy"
+def test_some_jobs_cannot_look_ahead(task_options, options):
+    assert choose(job_of(THIN, make_task(**task_options), **options)).strategy.effect == "lossy"
 
 
 def test_a_sparse_table_costs_only_its_touched_rows():
@@ -83,7 +99,7 @@ def test_a_model_that_does_not_fit_is_split():
         return strategy
 
     # The weights, their gradients and their momentum take 700 MiB.
-    assert chosen("4 GiB", allows_splitting=False).name in ("ddp", "local_sgd")
+    assert chosen("4 GiB", allows_splitting=False).name == "ddp"
     assert chosen("690 MiB", exact=True).splits_model
     is_elastic = chosen("690 MiB", is_elastic=True)
     assert is_elastic.dp_shard == 4 and is_elastic.supports_elastic
@@ -91,7 +107,9 @@ def test_a_model_that_does_not_fit_is_split():
         chosen("50 MiB")
 
 
-@pytest.mark.parametrize("text", ["mine.py:Mine", "ddp:codec=os:Codec", "ddp:codec=mine.py:Codec", "x.toml", None])
+@pytest.mark.parametrize(
+    "text", ["mine.py:Mine", "ddp:codec=os:Codec", "ddp:codec=mine.py:Codec", "x.toml", "local_sgd", None]
+)
 def test_an_earlier_choice_cannot_name_code(text):
     with pytest.raises(StrategyError, match="cannot continue"):
         parse_choice(text)

@@ -1,7 +1,6 @@
 """A user's loop under `auto` in an elastic job, compared with the same loop in a single process."""
 
 import logging
-import re
 from functools import partial
 
 import pytest
@@ -9,11 +8,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.auto import adaptive, rule
-from geartrain.auto.review import Proposal
-from geartrain.auto.step_timer import StepTimer
-from geartrain.elastic import replay
-from geartrain.elastic.shares import SpeedMeter
+from geartrain.auto import review, rule
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes
 from tests.trainer.example_loops import Unattached, gan
@@ -22,7 +17,6 @@ pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
 
 BATCH = 12
 STEPS_PER_EPOCH = 10
-STREAM = "local_sgd:period=3,delay=1"
 
 
 def descend(attach, node=None, epochs=3):
@@ -47,14 +41,9 @@ def descend(attach, node=None, epochs=3):
     return job, model.bias.item(), steps
 
 
-def descend_on_node(node, strategy, epochs=3):
-    """The reviews see fixed times, by which two nodes are faster than one, so that none stands by."""
-    StepTimer.compute = property(lambda timer: 2e-4 / len(gt.init().elastic.record.members))
-    StepTimer.wait = 4e-5
-    SpeedMeter.speed = BATCH / 2e-4
-    logging.getLogger("geartrain").addHandler(logging.FileHandler("log"))
-    job, bias, steps = descend(partial(gt.attach, strategy=strategy), node, epochs)
-    return job.step_hooks.forecast, bias, steps
+def descend_on_node(node, strategy):
+    review.JobReview._choose_members = lambda *arguments: review.Decision()  # the machine may be busy
+    return descend(partial(gt.attach, strategy=strategy), node)[1:]
 
 
 @pytest.mark.parametrize("join_step", [None, 13])
@@ -64,57 +53,74 @@ def test_each_step_of_each_node_is_one_of_the_plain_loop(join_step, tmp_path):
     with start_server(tmp_path / "server", min_nodes=1 if join_step else 2) as server:
         first, second = run_nodes(script, server, tmp_path, join_step=join_step)
     for node in (first, second):
-        forecast, bias, steps = node.result
+        bias, steps = node.result
         assert bias == pytest.approx(expected_bias)
         torch.testing.assert_close(steps, expected_steps[-len(steps) :], rtol=1e-5, atol=0)
-        assert (forecast.workers, forecast.loss_increase) == (2, 0)
     if join_step is None:
         assert sorted(first.batches[0] + second.batches[0]) == list(range(BATCH))
     else:
         assert len(second.batches) < len(expected_steps) - join_step
 
 
-def test_a_node_joins_local_steps_at_the_jobs_batch_and_both_print_the_figures(job_server, tmp_path):
+def wide_loop(attach, node=None, start=0):
+    """Train a model that is too large to start with exact gradients. Return the job, the weights and the loss."""
+    torch.manual_seed(0)
+    model = torch.nn.Linear(600, 512)
+    data = torch.randn(BATCH * STEPS_PER_EPOCH, 600)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    job = attach(model, optimizer)
+    loader = job.shard(DataLoader(range(len(data)), BATCH))
+    for _ in job.epochs(start, start + 2) if start else job.epochs(2):
+        for rows in loader:
+            if node is not None:
+                node.on_batch(job, rows)
+            optimizer.zero_grad()
+            model(data[rows]).square().mean().backward()
+            optimizer.step()
+    job.finish()
+    return job, model.weight.detach(), model(data).square().mean().item()
+
+
+def test_a_lone_node_trains_exactly_and_says_nothing(job_server, tmp_path):
     def script(node):
-        replay.MIN_REPLAY_BYTES = 0
-        adaptive.PAYBACK = 0
-        adaptive.propose = lambda *args: Proposal(exchange=STREAM, reason="the test says so", step_seconds=1e-4)
-        node.seconds_per_sample = 0.008
-        result = descend_on_node(node, "auto", epochs=8)
-        assert node.index == 0 or gt.init().elastic._is_replayable
-        return result
+        logging.getLogger("geartrain.auto").addHandler(logging.FileHandler("log"))
+        job, weights, _ = wide_loop(gt.attach)
+        return job.step_hooks.changes, weights
 
-    _, _, expected_steps = descend(Unattached, epochs=8)
-    first, second = run_nodes(script, job_server, tmp_path, join_step=13)
-    forecast, bias, steps = second.result
-    assert [step[:3] for step in steps] == [step[:3] for step in expected_steps[-len(steps) :]]
-    assert bias == first.result[1]
-    assert forecast.loss_increase > 0 and forecast.speedup > 1
-
-    logs = [(tmp_path / f"node-{index}/log").read_text() for index in range(2)]
-    assert len({re.search(r"Step (\d+) has 2", log)[1] for log in logs}) == 1
-    assert "Baseline" in logs[1].partition("has 2")[0]
-    for log in logs:
-        _, _, after_change = log.partition(STREAM)
-        assert (
-            "Baseline" in after_change and f"{rule.loss_increase_range(forecast.loss_increase)[1]:.1%}" in after_change
-        )
+    (node,) = run_nodes(script, job_server, tmp_path, count=1)
+    assert node.result[0] == [] and not (tmp_path / "node-0/log").read_text()
+    torch.testing.assert_close(node.result[1], wide_loop(Unattached)[1])
 
 
-def test_the_period_of_a_lone_node_ends_three_steps_after_a_join(job_server, tmp_path):
+def test_a_second_node_looks_ahead_from_the_step_of_a_resumed_script(job_server, tmp_path):
     def script(node):
-        adaptive.PAYBACK = 0
-        adaptive.exchange_for_lone_node = lambda *args: gt.LocalSGD(period=12)
-        adaptive.propose = lambda *args: Proposal(exchange="ddp", reason="the test says so", step_seconds=1e-4)
-        return descend_on_node(node, "auto", epochs=5)
+        review.JobReview._timing = lambda *arguments: None  # as if the link stayed unknown
+        job, weights, loss = wide_loop(gt.attach, node, start=3)
+        return job.step_hooks.changes, weights, loss
 
-    first, second = run_nodes(script, job_server, tmp_path, join_step=8)
-    _, bias, steps = second.result
-    assert bias == first.result[1]
-    assert steps[2] != first.result[2][-len(steps) + 2]
-    assert steps[3:] == first.result[2][-len(steps) + 3 :]
+    first, second = run_nodes(script, job_server, tmp_path, join_step=33)
+    changes, weights, loss = first.result
+    assert changes[-1].strategy == str(rule.LOOK_AHEAD) and changes[0].step > 33
+    assert torch.equal(weights, second.result[1])
+    assert loss == pytest.approx(wide_loop(Unattached)[2], rel=0.03)
 
 
-def test_a_gan_stays_exact(job_server, tmp_path):
-    for node in run_nodes(lambda node: gan(partial(gt.attach, strategy="auto"), node.on_batch), job_server, tmp_path):
-        torch.testing.assert_close(node.result, gan(Unattached))
+def test_a_node_that_does_not_help_stands_by_and_gets_the_final_model(tmp_path):
+    def script(node):
+        node.seconds_per_sample = 0.0  # so a round takes longer than a step
+        return descend(gt.attach, node, epochs=6)[1]
+
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        first, second = run_nodes(script, server, tmp_path, join_step=None)
+    assert len(second.batches) < 30 < len(first.batches)
+    assert first.result == second.result
+
+
+def test_a_gan_never_looks_ahead(job_server, tmp_path):
+    def script(node):
+        review.SMALL_GRADIENT_BYTES = 0
+        review.JobReview._timing = lambda *arguments: None
+        return gan(partial(gt.attach, strategy="auto"), node.on_batch)
+
+    first, second = run_nodes(script, job_server, tmp_path)
+    torch.testing.assert_close(first.result, second.result, rtol=0, atol=0)

@@ -1,16 +1,19 @@
 """`auto` in `train`, `compare` and `predict`, and the hint of `ddp`."""
 
+from pydoc_data.topics import topics
+
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
-from geartrain.auto import methods, rule
+from geartrain.auto import rule
 from geartrain.auto import run_choice as auto_choice
 from geartrain.common.errors import StrategyError
 from geartrain.compare.conformance.preflight import PreflightCheck
-from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, with_memory
+from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, with_device, with_memory
 
 pytestmark = pytest.mark.extended
 
@@ -35,11 +38,37 @@ def test_a_resumed_run_keeps_the_choice_on_other_links(tmp_path):
     assert first.setup.effect != "exact"
     resumed = train("auto", FAST, steps=18, task=task, out=tmp_path, resume=True)
     assert resumed.chosen == first.chosen
-    assert (resumed.forecast.step_time, resumed.forecast.steps) == (first.forecast.step_time, 18)
-    assert f"{rule.loss_increase_range(resumed.forecast.loss_increase)[1]:.1%}" in resumed.choice["Quality"]
+    assert resumed.forecast == first.forecast
     assert torch.equal(weights(resumed), weights(train(first.chosen, FAST, steps=18, task=task)))
     with pytest.raises(StrategyError, match="exact"):
         train("auto:exact=true", FAST, steps=20, task=task, out=tmp_path, resume=True)
+
+
+def test_look_ahead_hides_a_thin_link_and_keeps_the_loss():
+    """A small language model on four nodes, whose link carries 11 bits per weight in a step."""
+    text = " ".join(" ".join(topics.values()).split()).encode("ascii", "ignore")
+    rows = (torch.tensor(list(text)) - 32).clamp(0, 95).unfold(0, 7, 7)
+    rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
+
+    def task(steps):
+        return gt.Task(
+            model=lambda: nn.Sequential(
+                nn.Embedding(96, 16), nn.Flatten(), nn.Linear(96, 128), nn.ReLU(), nn.Linear(128, 96)
+            ),
+            train_data=TensorDataset(rows[6000:]),
+            eval_data=TensorDataset(rows[:6000]),
+            eval_batch_size=2000,
+            loss=lambda model, batch: nn.functional.cross_entropy(model(batch[0][:, :6]), batch[0][:, 6]),
+            optimizer=lambda model: torch.optim.AdamW(model.parameters(), lr=0.02),
+            lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, steps),
+        )
+
+    cluster = with_device(cpu_cluster(1, "0.6 Mbit/s", "40 ms"), flops={"fp32": "0.02 GFLOP/s"})
+    result = train("auto", cluster, steps=160, task=task(160), workers=4)
+    shorter = train("single", cluster, steps=144, task=task(144), workers=1)
+    assert result.chosen == str(rule.LOOK_AHEAD)
+    assert result.quality.metrics["loss"] <= shorter.quality.metrics["loss"]
+    assert result.timing.step_time <= 1.15 * shorter.timing.step_time / 4
 
 
 def test_unequal_hosts_get_shares_which_a_resumed_run_keeps(tmp_path):
@@ -60,21 +89,18 @@ def test_a_fixed_cluster_keeps_its_choice_and_its_shares_when_it_slows_down(even
     cluster = cpu_cluster(1, "1000 Gbit/s", "0 us", events=[{"at": "1 us", **event}])
     result = train("auto", cluster, steps=24)
     by_hand = train(result.chosen, cluster, steps=24)
-    assert not result.changes
     assert result.timing.training_time == pytest.approx(by_hand.timing.training_time)
     assert torch.equal(weights(result), weights(by_hand))
 
 
-def test_a_model_that_does_not_fit_is_trained_in_shards(monkeypatch):
-    monkeypatch.setattr(methods, "exact_methods", tuple)  # `test_methods.py` trains those
-
+def test_a_model_that_does_not_fit_is_split():
     def deep_mlp():
         layers = [nn.Sequential(nn.Tanh(), nn.Linear(512, 512)) for _ in range(8)]
         return nn.Sequential(nn.Linear(64, 512), *layers, nn.Linear(512, 4))
 
     options = {"steps": 2, "task": make_task(deep_mlp), "workers": 4, "batch": 16}
     result = train("auto", with_memory(FAST, "18 MiB"), **options)
-    assert result.chosen.startswith("fsdp")
+    assert gt.strategies.parse(result.chosen).splits_model
     torch.testing.assert_close(weights(result), weights(train("ddp", FAST, **options)))
 
 

@@ -14,7 +14,6 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
 from benchmarks.speed.auto_large import LLAMA_1B, LLAMA_8B, gpu_cluster
-from geartrain.auto import methods
 from geartrain.auto.choice import choose, parse_choice
 from geartrain.common.errors import InsufficientMemoryError
 from tests.auto.jobs import FAST, SLOW, UNEQUAL, deep_mlp, job_of, make_task, plain_loop, with_memory
@@ -81,7 +80,6 @@ def test_auto_is_never_predicted_to_lose_to_one_worker(bandwidth):
     forecast = auto.as_json()["forecast"]
     assert forecast["single_machine_step_time"] == alone.step_time
     assert auto.step_time * forecast["step_factor"] <= alone.step_time
-    assert forecast["steps"] == 300
 
 
 @pytest.mark.extended
@@ -90,15 +88,15 @@ def test_auto_is_never_predicted_to_lose_to_one_worker(bandwidth):
     [
         (SLOW, None, 256, 1, "single"),
         (BAD_FIRST_LINK, None, 256, 2, "ddp"),
-        (with_memory(cpu_cluster(1, "100 Mbit/s", "0 us"), "5 MiB"), deep_mlp, 12, 3, "parallel"),
+        (with_memory(cpu_cluster(1, "100 Mbit/s", "0 us"), "5 MiB"), deep_mlp, 12, 3, None),
     ],
 )
-def test_the_choice_is_trained_and_resumed(cluster, model, batch, workers, name, tmp_path, monkeypatch):
-    monkeypatch.setattr(methods, "exact_methods", tuple)  # `test_methods.py` trains those
+def test_the_choice_is_trained_and_resumed(cluster, model, batch, workers, name, tmp_path):
     task = make_task(model) if model else make_task()
     options = {"strategy": "auto", "engine": "simulated", "cluster": cluster, "workers": 3, "batch": batch}
     first = gt.train(task, **options, steps=3, out=tmp_path)
-    assert parse_choice(first.chosen).name == name
+    chosen = parse_choice(first.chosen)
+    assert chosen.splits_model if name is None else chosen.name == name
     assert json.loads((tmp_path / "run.json").read_text())["forecast"]["workers"] == workers
     assert first.timing.step_time == pytest.approx(first.forecast.step_time, rel=0.25)
     resumed = gt.train(task, **options, steps=4, out=tmp_path, resume=True)
@@ -119,7 +117,8 @@ def test_a_slow_worker_runs_fewer_microbatches():
 def test_a_large_model_saves_memory_and_traffic():
     (auto,) = gt.predict(**LLAMA_1B, strategies="auto")
     assert auto.fits
-    assert auto.step_time < auto.choice.forecast.single_machine_step_time / 2
+    assert auto.choice.strategy.effect != "local"
+    assert auto.step_time <= auto.choice.forecast.single_machine_step_time
 
 
 @pytest.mark.extended

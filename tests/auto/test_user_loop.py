@@ -47,13 +47,37 @@ def test_on_a_fast_link_the_weights_are_those_of_ddp(caplog):
 
 def test_on_a_slow_link_all_choose_alike_and_a_resumed_loop_keeps_that(caplog):
     first, second = train(gt.Auto(), SLOW, range(8))
-    assert first[1] == second[1] and first[1].effect == "local"
+    assert first[1] == second[1] and first[1].codec == "int4"
     assert torch.equal(first[0], second[0])
     assert caplog.text.count("Chose") == 1 and "`job.shard`" not in caplog.text
 
     resumed, _ = train(gt.Auto(), FAST, range(6, 8), saved=(first, second))
     assert resumed[1] == first[1]
     assert torch.equal(resumed[0], first[0])
+
+
+@pytest.mark.parametrize(("num_optimizers", "delay"), [(1, 1), (2, 0)])
+def test_a_loop_that_shares_one_dataset_looks_ahead_and_prints_its_choice_once(num_optimizers, delay, caplog):
+    def main(ctx):
+        with fork_rng(0):
+            model = mlp()
+        groups = [model] if num_optimizers == 1 else [model[0], model[2]]
+        optimizers = [torch.optim.SGD(group.parameters(), lr=0.1) for group in groups]
+        with gt.attach(model, optimizers, ctx=ctx) as job:
+            loader = job.shard(torch.utils.data.DataLoader(torch.eye(64), batch_size=16))
+            for _ in job.epochs(3):
+                for inputs in loader:
+                    ctx.clock.sleep(0.05)
+                    model.zero_grad()
+                    model(inputs).square().mean().backward()
+                    for optimizer in optimizers:
+                        optimizer.step()
+        return job.step_hooks.chosen, torch.nn.utils.parameters_to_vector(model.parameters())
+
+    (chosen, first), (_, second) = SimulatedEngine().run(main, SLOW, workers=2).results
+    assert (chosen.codec, chosen.delay) == ("int4", delay)
+    assert torch.equal(first, second)
+    assert caplog.text.count("Baseline") == 1
 
 
 @pytest.mark.parametrize(("wait", "num_hints"), [(0.5, 0), (2.0, 1)])

@@ -16,9 +16,9 @@ from pathlib import Path
 import geartrain as gt
 from benchmarks.common.results import File, Header, Outputs
 from benchmarks.faults.nodes import preload_modules
-from benchmarks.speed.headline.curves import Point, first_crossing, load_curve
+from benchmarks.speed.headline.curves import Point, first_crossing, load_curve, load_times
 from benchmarks.speed.headline.figure import plot_curves
-from benchmarks.speed.headline.job import FOLDER, SEED, STEPS, build_task
+from benchmarks.speed.headline.job import FOLDER, SEED, STEPS, STEPS_PER_SNAPSHOT, build_task
 from benchmarks.speed.headline.methods import train_with_auto, train_with_hivemind, train_with_pytorch
 from benchmarks.speed.headline.runs import Method, Scenario, run
 
@@ -29,6 +29,8 @@ TIME_LIMIT_RATIO = 1.1
 """A run on two nodes is stopped after this multiple of the single node's time."""
 
 MAX_SECONDS = 1800
+
+SHORT_STEPS = 48
 
 NEAR_TARGET_RATIO = 1.01
 """The curves are almost flat at the target, so the time to come within 1 % of it is reported too."""
@@ -70,7 +72,7 @@ def prepare(steps: int) -> gt.Task:
     task = build_task(steps)
     task.build_optimizer(task.build_model(SEED))
     huggingface_hub.constants.HF_HUB_OFFLINE = True  # the nodes have no route to the internet
-    for module in ("hivemind", "geartrain.elastic.node", "geartrain.auto.strategy"):
+    for module in ("geartrain.elastic.node", "geartrain.auto.elastic_run"):
         importlib.import_module(module)
     preload_modules()
     return task
@@ -79,6 +81,8 @@ def prepare(steps: int) -> gt.Task:
 def measure(method: Method, scenario: Scenario, folder: Path, time_limit: float) -> list[Point]:
     """Run a method unless `folder` already has its run, and return its curve up to `time_limit` seconds."""
     task = prepare(method.steps)
+    if method.key == HIVEMIND.key:
+        importlib.import_module("hivemind")
     folder = folder / f"{scenario.key}-{method.key}"
     run(task, method, scenario, folder, time_limit)
     return [point for point in load_curve(task, folder) if point.seconds <= time_limit]
@@ -107,6 +111,28 @@ def _check_that_all_run() -> Outputs:
         for method in METHODS:
             (point,) = measure(replace(method, steps=3), EQUAL, Path(folder), MAX_SECONDS)
             yield method.title, f"{point.loss:.3f}"
+
+
+def first_steps(quick: bool) -> Outputs:
+    """Compare the start of `auto` with a plain loop's, and its later steps with the ideal's."""
+    steps = STEPS_PER_SNAPSHOT if quick else SHORT_STEPS
+    task = prepare(steps)
+    times = {}
+    with tempfile.TemporaryDirectory() as folder:
+        for method in (replace(ONE_NODE, steps=1), replace(IDEAL, steps=steps), replace(AUTO, steps=steps)):
+            run(task, method, EQUAL, Path(folder) / method.key, MAX_SECONDS)
+            times[method.key] = load_times(Path(folder) / method.key)
+    alone = times[ONE_NODE.key]
+    ideal = times[IDEAL.key]
+    auto = times[AUTO.key]
+
+    yield Header("measure", "baseline, s", "auto, s", "result", "target")
+    yield "the first step ends", f"{alone[1]:.1f}", f"{auto[1]:.1f}", f"{auto[1] - alone[1]:+.1f} s", "+2 s"
+    for first in (1,) if quick else (1, STEPS_PER_SNAPSHOT):
+        ideal_step = (ideal[steps] - ideal[first]) / (steps - first)
+        auto_step = (auto[steps] - auto[first]) / (steps - first)
+        label = f"a step, from {first + 1} to {steps}"
+        yield label, f"{ideal_step:.3f}", f"{auto_step:.3f}", f"{auto_step / ideal_step:.2f}", "1.08"
 
 
 def time_to_loss(quick: bool) -> Outputs:

@@ -24,6 +24,12 @@ class Point:
     loss: float
 
 
+def load_times(folder: Path) -> dict[int, float]:
+    """Return the seconds from the launch until each snapshot, by its number of steps."""
+    snapshots = [torch.load(path) for path in folder.glob("snapshot-*.pt")]
+    return {snapshot["step"]: snapshot["seconds"] for snapshot in snapshots}
+
+
 def load_curve(task: gt.Task, folder: Path) -> list[Point]:
     """Return the curve of the finished run in `folder`. It is computed once, and then saved there."""
     path = folder / "curve.json"

@@ -9,14 +9,10 @@ from dataclasses import dataclass
 class Forecast:
     """The predicted speed and quality of the run that `auto` has chosen, and of the best single machine.
 
-    `loss_increase`, `step_factor` and `speedup` are central estimates, around which `auto` prints a range.
-
     Attributes:
         workers: The number of workers that train.
         step_time: Seconds per step.
-        steps: The length of the run, or None if it is unknown. The rule then assumes a typical one.
-        loss_increase: Relative increase of the final held-out loss over exact training, after `steps` steps.
-        step_factor: The steps needed for the final loss of exact training, as a multiple of `steps`.
+        step_factor: The steps needed for the final loss of exact training, as a multiple of that training's.
         single_machine: The name of the node that is fastest alone. None if no single node could train the job.
         single_machine_step_time: That node's seconds per step, with the same global batch.
         speedup: That node's time to the final quality, divided by the time of this run.
@@ -25,8 +21,6 @@ class Forecast:
 
     workers: int
     step_time: float
-    steps: int | None
-    loss_increase: float
     step_factor: float
     single_machine: str | None = None
     single_machine_step_time: float | None = None

@@ -180,7 +180,7 @@ class RunResult(FieldGroup):
         chosen: The strategy that `auto` chose, whose `effect` and period the result then has.
         choice: That strategy's predicted step time and the reasons for it, by label.
         forecast: The expected cost in quality of that choice, and its speedup over the best single machine.
-        changes: What `auto` changed during the run, oldest first: the `step`, the new `strategy` and the `reason`.
+        changes: What `auto` changed in an elastic job, oldest first: the `step`, the new `strategy` and the `reason`.
         baseline: The same step on one worker. Only in a comparison.
         versions: Versions of geartrain, Python and the libraries.
         files: The SHA-256 checksum of each log file next to run.json.
@@ -480,14 +480,14 @@ class RunResult(FieldGroup):
         fields.append(("Run", f"{setup.label} on {workers}, global batch {setup.batch}"))
         if self.nodes.job_events:
             fields.append(("Nodes", self._describe_job_events()))
-        # The speed and the quality that were expected of the first choice no longer hold after a change.
-        fields += [(label, text) for label, text in self.choice.items() if label == "Chose" or not self.changes]
-        if self.changes:
+        if not self.changes:
+            fields += self.choice.items()
+        else:
             change = self.changes[-1]
             text = str(change)
             if len(self.changes) > 1:
                 text = f"{len(self.changes)} times, most recently {change}"
-            fields += [("Changed", text), ("Baseline", change.baseline), ("Quality", change.quality)]
+            fields.append(("Changed", text))
         if setup.has_clients and setup.steps_per_period > 1:
             fields.append(("Rounds", self._describe_rounds()))
         is_in_headline = len(quality.metrics) == 1 and not self.error

@@ -15,7 +15,6 @@ import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -51,7 +50,8 @@ class DriftMonitor:
         self._parameters = matrices[:: max(1, math.ceil(len(matrices) / _MAX_SAMPLED_TENSORS))]
         # An odd stride does not keep to a few columns of a matrix whose width is a power of two.
         self._stride = sum(parameter.numel() for parameter in self._parameters) // _SAMPLED_VALUES | 1
-        self._window_steps = window_steps(period, min_window_steps(optimizer))
+        min_window = round(_WINDOW_PER_MOMENTUM_STEP / (1 - _momentum(optimizer)))  # it must outlast the momentum
+        self._window_steps = period * math.ceil(min_window / period)
         self.reset()
 
     def reset(self) -> None:
@@ -97,38 +97,6 @@ class DriftMonitor:
         device = self._parameters[0].device
         parts = [parameter.detach().reshape(-1)[:: self._stride].to(device) for parameter in self._parameters]
         return torch.cat(parts).float()
-
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            "drift": self.drift,
-            "num_steps": self._num_steps,
-            "start": self._start,
-            "correction": self._correction,
-            "updates": list(self._updates),
-            "movements": list(self._movements),
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.reset()
-        if state["start"] is None:
-            return
-        self.drift = state["drift"]
-        self._num_steps = state["num_steps"]
-        self._start = state["start"].to(self._parameters[0].device)
-        self._correction = state["correction"].to(self._parameters[0].device, copy=True)
-        self._updates.extend(update.cpu() for update in state["updates"])
-        self._movements.extend(movement.cpu() for movement in state["movements"])
-
-
-def min_window_steps(optimizer: Optimizer | None) -> int:
-    """Return the fewest steps that outlast the momentum of `optimizer`. For None, assume the highest momentum."""
-    momentum = _MAX_MOMENTUM if optimizer is None else _momentum(optimizer)
-    return round(_WINDOW_PER_MOMENTUM_STEP / (1 - momentum))
-
-
-def window_steps(period: int, min_window: int) -> int:
-    """Return the length of a window, which consists of whole periods."""
-    return period * math.ceil(min_window / period)
 
 
 def _momentum(optimizer: Optimizer) -> float:

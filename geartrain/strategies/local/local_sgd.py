@@ -57,8 +57,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_DRAINING_PASSES = 2  # with two bits, each leaves about a third of the residual
-
 OuterOptimizerOption = Annotated[Literal["sgd", "nesterov", "adam"], UserClass("torch.optim:Optimizer")]
 
 
@@ -472,7 +470,6 @@ class LocalSGDHooks(StepHooks):
         shared_state: Those attributes of a subclass that are equal on all members, and that a new member receives.
             They are saved too. Those that belong to a client go into `client_state`.
         drift_monitor: None on meta tensors, and if this worker does not keep training on the same data.
-        warns_of_drift: False if the owner of these hooks acts on drift itself.
     """
 
     shared_state: ClassVar[tuple[str, ...]] = ()
@@ -519,7 +516,6 @@ class LocalSGDHooks(StepHooks):
         self.drift_monitor: DriftMonitor | None = None
         if not (ctx.uses_meta_tensors or ctx.changes_clients):
             self.drift_monitor = DriftMonitor(self._parameters, loop.optimizer, strategy.period)
-        self.warns_of_drift = True
         self._warnings: list[str] = []
         self._membership = ctx.membership(self)
         self._rounds = RoundRunner(ctx, self._membership, self._contribution, equal_weights=strategy.weights == "equal")
@@ -614,7 +610,7 @@ class LocalSGDHooks(StepHooks):
         if self.drift_monitor is None or self._warnings:
             return
         self.drift_monitor.end_step()
-        if not self.warns_of_drift or (self.drift_monitor.drift or 0.0) <= DRIFT_LIMIT:
+        if (self.drift_monitor.drift or 0.0) <= DRIFT_LIMIT:
             return
         warning = (
             f"replicas drift apart under {self._strategy.name}, as on non-IID data, which can cost much quality; "
@@ -630,12 +626,6 @@ class LocalSGDHooks(StepHooks):
     def _reset_drift(self) -> None:
         if self.drift_monitor is not None:
             self.drift_monitor.reset()
-
-    @property
-    def has_started_round(self) -> bool:
-        """Whether a round has started after the current step, so that all earlier ones are complete."""
-        phase = (self._step - self._strategy.warmup) % self._strategy.period
-        return self._step > self._strategy.warmup and phase in self._fragments
 
     def _send_changes(self, phase: int, delay: int) -> None:
         self._send(_OpenRound("changes", phase, due=self._step + delay))
@@ -686,15 +676,6 @@ class LocalSGDHooks(StepHooks):
                 self._run_last_round(phase)
             if not self._merges_fully and not self._progress[phase].is_stale:
                 fragment.theta.unpack_parameters()
-
-    def drain(self) -> None:
-        """Like `finish`, but also send what error feedback has held back, so that another exchange can take over."""
-        self.finish()
-        if self._strategy.exchange_options.exchange_parts.error_feedback:
-            for _ in range(_DRAINING_PASSES):
-                for progress in self._progress.values():
-                    progress.sent_after = self._step - 1
-                self.finish()
 
     def _run_last_round(self, phase: int, kind: Literal["changes", "weights"] = "changes") -> None:
         self._send(_OpenRound(kind, phase, due=self._step))

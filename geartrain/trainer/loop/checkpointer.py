@@ -63,8 +63,8 @@ class TrainState:
     def load_state_dict(self, state: dict[str, Any], manager: CheckpointManager) -> None:
         average = state["worker"].pop("ema", {})
         self.worker.load_state_dict(state["worker"])
-        if self.adapter is not None:
-            self.adapter.load_adapter_state_dict(state.get("adapter"), manager.first_step)
+        if self.adapter is not None and state.get("adapter") is not None:
+            self.adapter.load_adapter_state_dict(state["adapter"])
         self.average.load(average)
         self.run_model.replica_metrics = dict(state["replica_metrics"])
         self.guard.load_state_dict(state["guard"])

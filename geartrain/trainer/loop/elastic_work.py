@@ -226,7 +226,7 @@ class ElasticWorkSource(WorkSource):
             [worker.optimizer_step.optimizer],
             describe_job(training, config, ctx, worker, reporter, splitter),
             capacity,
-            steps_per_round=training.strategy.steps_per_period if ctx.adapter is None else None,
+            steps_per_round=training.strategy.steps_per_period,
         )
         self._node = self.driver.node
         worker.on_gradients = self._report_gradients

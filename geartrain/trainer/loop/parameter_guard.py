@@ -98,7 +98,6 @@ class ParameterGuard:
         if strategy.data_shard(ctx.rank, ctx.num_workers)[1] == 1:
             self._harmless_writes = renormalized_embeddings(self._model)
 
-        self._adapter = ctx.adapter
         self._replicas = None
         # Strategies that survive the loss of a worker have no equal replicas, and compare initial weights themselves.
         is_replicated = self._access.after_step != "none" and strategy.on_lost_worker != "survives"
@@ -108,10 +107,7 @@ class ParameterGuard:
 
     @property
     def _has_equal_replicas(self) -> bool:
-        effects: list[str] = [self._strategy.effect]
-        if self._adapter is not None:  # what a task wrote to frozen weights during local steps differs for good
-            effects += [change.effect for change in self._adapter.changes]
-        return all(effect in _EFFECTS_WITH_EQUAL_REPLICAS for effect in effects)
+        return self._strategy.effect in _EFFECTS_WITH_EQUAL_REPLICAS
 
     def step(self, step: int, batches: Batches, train: Callable[[Batches], StepResult] | None = None) -> StepResult:
         """Run one training step with `train`, by default `Worker.step`.

@@ -113,8 +113,6 @@ class StepReporter:
 
         strategy = training.strategy
         self._steps_per_period = strategy.steps_per_period
-        if ctx.adapter is not None and ctx.node_role.is_elastic:  # nodes may have started with different periods
-            self._steps_per_period = 1
         has_fixed_batch = not strategy.requirements.dynamic_batch_size
         self._samples_per_step = None
         if self._log_every and has_fixed_batch:

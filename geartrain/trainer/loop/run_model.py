@@ -97,8 +97,7 @@ class RunModel:
         has_replicas = strategy.data_shard(0, ctx.num_workers)[1] > 1 and not ctx.uses_meta_tensors
         if averages and can_replace_weights and has_replicas:
             updates_alone = isinstance(worker, TaskWorker) and not worker.step_hooks.has_one_model
-            may_change = ctx.roster is not None or ctx.adapter is not None
-            if updates_alone or may_change or strategy.effect in ("local", "gossip"):
+            if updates_alone or ctx.roster is not None or strategy.effect in ("local", "gossip"):
                 self._parameter_names = _trained_names(worker.model)
             self._names = self._parameter_names | _buffer_names(worker.model)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, get_args
 
 from geartrain.checkpoint.disks import Disks
@@ -126,6 +126,7 @@ class RealBackend(Backend):
 
     def __init__(self, run: BaseRun, options: RunOptions) -> None:
         self._run = run
+        self._options = options
         self._engine = create_real_engine(options.timeout, run.workers, options.device)
 
     @classmethod
@@ -148,6 +149,12 @@ class RealBackend(Backend):
         self, task: Task, checkpoint: CheckpointMetadata | None, elastic: ElasticConfig | None, disks: Disks
     ) -> Resolution:
         run = self._run
+        if elastic is not None and run.strategy.name == "auto":
+            choose = load_entry_point("geartrain.training", "choose_for_elastic_run")
+            assert choose is not None, "the part that has the strategy provides it"
+            resolution: Resolution = choose(run, self._options, task, checkpoint, elastic)
+            job = JobShape(nodes=default_nodes(run.workers), batch=run.batch, task=task)
+            return replace(resolution, strategy=resolution.strategy.resolve_options(job))
         speeds = None
         if run.splits_by_speed:  # equal until the workers have measured them
             speeds = (1.0,) * run.workers
@@ -173,7 +180,8 @@ def select_backend(config: TrainConfig, strategy: Strategy) -> type[Backend]:
     if config.engine not in get_args(EngineName):
         raise UnknownNameError("engine", config.engine, get_args(EngineName))
     is_real = config.engine == "real"
-    if is_real and config.cluster == "local" and not extensions.uses_cost_model(strategy):
+    learns_from_rounds = config.join is not None and strategy.name == "auto"
+    if is_real and config.cluster == "local" and (learns_from_rounds or not extensions.uses_cost_model(strategy)):
         return RealBackend
     backend: type[Backend] | None = load_entry_point("geartrain.cluster_backends", config.engine)
     if backend is None:

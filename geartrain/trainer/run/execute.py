@@ -472,6 +472,7 @@ def with_worker_result(result: RunResult, worker: WorkerResult) -> RunResult:
     result = result.with_warnings(worker.warnings)
     result = result.replace(changes=tuple(worker.changes))
     for change in worker.changes:
+        result = result.replace(chosen=change.strategy)
         if change.effect != "exact":
             result = result.with_setup(effect=change.effect)
     if worker.job_losses:

@@ -33,7 +33,7 @@ from geartrain.trainer.run.device import select_device
 from geartrain.trainer.run.memory_check import check_host_memory, check_replica_fits_gpu
 from geartrain.trainer.run.options import RunOptions
 from geartrain.trainer.run.resume import CHECKPOINT_DIR
-from geartrain.trainer.run.run import BaseRun
+from geartrain.trainer.run.run import BaseRun, unchecked_copy
 from geartrain.trainer.run.startup import Startup
 
 
@@ -92,6 +92,8 @@ def prepare(
     elastic = _elastic_config(run.training_task(), options)  # without `lr_scale`, which nodes get with the state
     resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
     strategy = resolution.strategy
+    if may_split_model and elastic is not None:  # there, it has only chosen the layout
+        _check_memory(unchecked_copy(run, strategy=strategy), options, task)
     if checkpoints is not None:
         checkpoints = replace(checkpoints, active_ranks=resolution.active_ranks, forecast=resolution.forecast)
     if startup.checkpoint and startup.resumes_own_state and startup.checkpoint.active_ranks != resolution.active_ranks:

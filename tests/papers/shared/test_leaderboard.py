@@ -27,7 +27,7 @@ from geartrain.papers.shared.leaderboard.method import (
     RankedMethod,
 )
 from geartrain.papers.shared.leaderboard.record import Measurement, Row, load_row, save_row
-from geartrain.papers.shared.leaderboard.runs import Setting
+from geartrain.papers.shared.leaderboard.runs import Setting, _first_steps
 from geartrain.papers.shared.leaderboard.training import CellTrainer
 from geartrain.papers.shared.leaderboard.update import update_cell, what_changed
 from geartrain.papers.standings import recorded_leaderboard
@@ -246,14 +246,11 @@ def test_no_learning_rate_or_period_next_to_the_tuned_one_is_faster(runs):
         assert is_slower or not trainer.train_seeds(other).times
 
 
+@pytest.mark.extended
 def test_auto_gives_a_straggler_a_smaller_share():
     (by_speed,) = [method for method in BOARD.trained if method.batch_split == "speed"]
-    ratios = []
-    for job in TRAINED_JOBS:
-        auto = BOARD.measurement(AUTO, job, STRAGGLER)
-        if auto.has_run:  # An interrupted update may have cleared it, which the page says.
-            ratios.append(auto.mean / BOARD.measurement(by_speed, job, STRAGGLER).mean)
-    assert np.median(ratios) < 1.4
+    auto, baseline = (_first_steps(method, DIGITS, STRAGGLER).timing.step_time for method in (AUTO, by_speed))
+    assert auto < 1.1 * baseline
 
 
 @pytest.mark.parametrize("method", BOARD.predicted, ids=lambda method: method.name)

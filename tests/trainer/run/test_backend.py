@@ -16,6 +16,7 @@ from geartrain.trainer.run.config import TrainConfig
         ("ddp", {"engine": "simulated"}, ClusterBackend),
         ("ddp", {"engine": "emulated", "cluster": "ethernet-1g"}, ClusterBackend),
         ("auto", {}, ClusterBackend),
+        ("auto", {"join": "invite"}, RealBackend),
         ("pipeline", {}, ClusterBackend),
     ],
 )
