@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.elastic.server import JobServer, find_nats_server, serve
+from geartrain.elastic.nats_program import find_nats_server
+from geartrain.elastic.server import JobServer, serve
 
 
 def require_nats_server() -> str:

@@ -127,8 +127,8 @@ class ElasticJob:
     # --- the server ---
 
     def start_server(self) -> None:
-        command = [sys.executable, "-m", "geartrain", "serve", "--address", f"{ROUTER_ADDRESS}:4222"]
-        command += ["--out", self._server_folder, "--min-nodes", self._min_nodes]
+        program = "import sys, geartrain; geartrain.serve(*sys.argv[1:3], min_nodes=int(sys.argv[3])).wait()"
+        command = [sys.executable, "-c", program, f"{ROUTER_ADDRESS}:4222", self._server_folder, self._min_nodes]
         with open(self.folder / "server.log", "a") as log:
             self._server = self.wan.popen(ROUTER, command, stdout=log, stderr=log)
         self.wait_until(self._invite.exists, "the server is ready")

@@ -29,7 +29,7 @@ def init(*, join: str | os.PathLike[str] | None = None, main: bool | None = None
     until the default group changes.
 
     Args:
-        join: The invite from `geartrain serve`, or its path; by default, `GEARTRAIN_JOIN`. This launch is then one node
+        join: The invite from `geartrain invite`, or its path; by default, `GEARTRAIN_JOIN`. This launch is then a node
             of an elastic job. The context covers only this node, and an attached strategy exchanges with all nodes.
         main: Whether this launch is the main node of that job; by default, whether `GEARTRAIN_MAIN` is 1. The main node
             decides the job's batch size and length, and writes its outputs. A job needs exactly one.

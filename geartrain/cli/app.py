@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.commands import check, compare, doctor, predict, report, serve, status, train
+from geartrain.cli.commands import check, compare, doctor, invite, join, predict, report, run, serve, status, train
 from geartrain.cli.commands import list as list_command
 from geartrain.cli.errors import CommandGroup
 from geartrain.common.parts import part_entry_points
@@ -35,9 +35,12 @@ def _find_commands() -> dict[str, CommandSpec]:
         "check": check.COMMAND,
         "compare": compare.COMMAND,
         "doctor": doctor.COMMAND,
+        "invite": invite.COMMAND,
+        "join": join.COMMAND,
         "list": list_command.COMMAND,
         "predict": predict.COMMAND,
         "report": report.COMMAND,
+        "run": run.COMMAND,
         "serve": serve.COMMAND,
         "status": status.COMMAND,
         "train": train.COMMAND,

@@ -24,6 +24,8 @@ T = TypeVar("T")
 PREEMPTED_EXIT_CODE = 75
 """EX_TEMPFAIL of sysexits.h: the same command should be tried again later."""
 
+ARGUMENTS_KEY = "geartrain.arguments"
+"""Where the `meta` of a command's context has its arguments, with those from a config file."""
 
 _ADVICE_BY_FOREIGN_FLAG = {
     **dict.fromkeys(
@@ -61,12 +63,13 @@ class CommandGroup(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
         """Return the selected command and its arguments, rejecting empty ones."""
         name, command, remaining = super().resolve_command(ctx, args)
-        if command is not None:
+        if command is not None and command.allow_interspersed_args:  # otherwise, they are those of a user's script
             if any("--config" in parameter.opts for parameter in command.params):
                 remaining = expand_config_file(command, remaining)
             if any("--resume" in parameter.opts for parameter in command.params):
                 remaining = fill_default_resume_folder(remaining)
             check_command_line_args(command, name, ctx, remaining)
+            ctx.meta[ARGUMENTS_KEY] = list(remaining)
         return name, command, remaining
 
     def invoke(self, ctx: Any) -> Any:

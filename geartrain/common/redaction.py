@@ -18,7 +18,7 @@ _POSSIBLE_IP_ADDRESS = re.compile(r"\b\d+(?:\.\d+){3}\b|\b[0-9a-f]{4}:[0-9a-f:]*
 def redact_invites(text: str) -> str:
     """Replace each invite in `text` with "[redacted]".
 
-    An invite is JSON in Base64. It is recognized by that and not by its prefix, so this also finds one that was
+    An invite is text in Base64. It is recognized by that and not by its prefix, so this also finds one that was
     mistyped, cut off, or split into lines.
     """
     return _BASE64_WORD.sub(_redact_word, text)

@@ -31,7 +31,7 @@ _HEARD_SENDERS: Mapping[Role, Sequence[Sender]] = {
     "main": ("main", "node"),
     "node": ("main",),
     "worker": (),
-    "observer": ("main", "node"),
+    "observer": ("main", "node", "machine"),
 }
 _MAX_PEERS = 128
 _PATIENCE_SECONDS = 3.0
@@ -58,7 +58,7 @@ class Client(JobTransport):
         self._has_news = threading.Event()
         self._lanes = Lanes(invite, address)
 
-        self._heard: dict[Sender, dict[str, tuple[bytes, float]]] = {"main": {}, "node": {}}
+        self._heard: dict[Sender, dict[str, tuple[bytes, float]]] = {"main": {}, "node": {}, "machine": {}}
         self._payload: Callable[[], bytes | None] = lambda: None
         self._heartbeat_process: HeartbeatProcess | None = None
         subscriptions = {}

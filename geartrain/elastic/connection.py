@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import nats.errors
 from nats.aio.msg import Msg
 
-from geartrain.elastic.invite import Invite, InviteRejectedError, ServerConnection, connect
+from geartrain.elastic.invite import Invite, InviteRejectedError, InviteRevokedError, ServerConnection, connect
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +42,12 @@ def subject(user: str, *tokens: object) -> str:
         geartrain.USER.main.ADDRESS             the heartbeats of a main node
         geartrain.USER.node.ADDRESS             those of another node
         geartrain.USER.chunks.RECEIVER.LANE     the frames of transfers
+        geartrain.USER.machine.NAME             the heartbeats of `geartrain join`
+        geartrain.USER.job                      the job that a launcher offers to those machines
+        geartrain.USER.request.LAUNCHER         a machine's request for a part of a file
+        geartrain.USER.file.RECEIVER            the launcher's answer
 
-    The first two must never change, or nodes of different releases could not tell each other their versions.
+    The subjects of heartbeats and jobs never change, or different releases could not tell each other their versions.
     """
     return ".".join(["geartrain", user, *map(str, tokens)])
 
@@ -117,7 +121,7 @@ class PersistentConnection:
     Attributes:
         current: The open connection, if there is one.
         error: Why there is none.
-        rejection: Set if the server refused the invite and has never accepted it.
+        rejection: Set if the server has refused the invite, or has never had the right certificate.
     """
 
     def __init__(
@@ -148,7 +152,8 @@ class PersistentConnection:
                 await self._use(await connect(self._invite, name=self._name, echo=False))
             except InviteRejectedError as error:
                 self.error = str(error)
-                if not self._has_connected:  # later, it may be the login page of a Wi-Fi network that answers
+                # Another certificate may later be that of the login page of a Wi-Fi network.
+                if not self._has_connected or isinstance(error, InviteRevokedError):
                     self.rejection = error
                     self._on_change()
                 await asyncio.sleep(_RETRY_SECONDS)

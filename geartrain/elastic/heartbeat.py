@@ -73,12 +73,12 @@ def describe_version_mismatch(header: Header) -> str:
 
 def read_records(transport: JobTransport) -> dict[str, ParsedHeartbeat[JobRecord]]:
     """Return the last heartbeat of each main node, by its address."""
-    return _read(transport, "main", JobRecord)
+    return read_heartbeats(transport, "main", JobRecord)
 
 
 def read_presences(transport: JobTransport) -> dict[str, ParsedHeartbeat[Presence]]:
     """Return the last heartbeat of each other node, by the address of the worker that sent it."""
-    return _read(transport, "node", Presence)
+    return read_heartbeats(transport, "node", Presence)
 
 
 def is_running(heartbeat: ParsedHeartbeat[JobRecord]) -> bool:
@@ -92,13 +92,24 @@ def precedence(record: JobRecord) -> tuple[bool, float, str]:
     return record.phase is JobPhase.STARTING, record.start_time, record.main_id
 
 
-def _read(transport: JobTransport, sender: Sender, kind: type[MessageT]) -> dict[str, ParsedHeartbeat[MessageT]]:
+def read_heartbeats(
+    transport: JobTransport, sender: Sender, kind: type[MessageT]
+) -> dict[str, ParsedHeartbeat[MessageT]]:
+    """Return the last heartbeat of each sender of one kind, by its address."""
     heartbeats = {}
     for address, received in transport.heartbeats(sender).items():
-        header, message = _parse(received.payload, kind)
-        if header is not None:
-            heartbeats[address] = ParsedHeartbeat(header, message if isinstance(message, kind) else None, received.age)
+        heartbeat = parse_heartbeat(received.payload, kind, received.age)
+        if heartbeat is not None:
+            heartbeats[address] = heartbeat
     return heartbeats
+
+
+def parse_heartbeat(payload: bytes, kind: type[MessageT], age: float = 0.0) -> ParsedHeartbeat[MessageT] | None:
+    """Invert `encode_heartbeat`. Return None if `payload` is no heartbeat of any version."""
+    header, message = _parse(payload, kind)
+    if header is None:
+        return None
+    return ParsedHeartbeat(header, message if isinstance(message, kind) else None, age)
 
 
 @lru_cache(maxsize=256)

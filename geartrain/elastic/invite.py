@@ -1,36 +1,43 @@
-"""The invite, a one-line secret that admits a node to an elastic job, and the TLS connections that it opens."""
+"""The invite, a one-line secret that admits a machine to a pool, and the TLS connections that it opens."""
 
 from __future__ import annotations
 
 import base64
-import json
+import hashlib
 import logging
 import os
 import re
 import socket
 import ssl
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import nats.errors
 from nats.aio.client import Client
-from pydantic import TypeAdapter
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.output_files import write_private_file
 from geartrain.common.redaction import redact_invites
 
-INVITE_PREFIX = "geartrain1:"
+INVITE_PREFIX = "gt1-"
 
 SERVER_NAME = "geartrain"
 """The name in the certificate. Nodes pin the certificate itself, so it stays valid if the server's address changes."""
 
+OWNER = "owner"
+"""The user of the machine on which the server runs."""
+
+USER_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
+
 _MAX_INVITE_BYTES = 2**16
+_FINGERPRINT_BYTES = 18
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
-_USER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
-_HINT = "  use the file `invite` that `geartrain serve` wrote, or the whole line in it"
+# Text and not packed bytes, because that is how `redact_invites` recognizes even a part of an invite.
+_FIELDS = re.compile(r"(\S+) (\S+) ([LH])([0-9]{1,6}) (\S+) (\S{24})")
+_HINT = "  use the whole line that `geartrain invite` printed, or a file that contains it"
 
 # A short limit for the first packets keeps TCP's exponential backoff from delaying a reconnect after an outage.
 _CONNECT_SECONDS = 5
@@ -43,55 +50,79 @@ class InviteRejectedError(ConfigurationError):
     """Raised when a server refuses an invite's credentials, or lacks the certificate that the invite pins."""
 
 
+class InviteRevokedError(InviteRejectedError):
+    """Raised when the right server refuses an invite's credentials, so that trying again cannot help."""
+
+
 @dataclass(frozen=True)
 class Invite:
-    """Everything that a node needs to reach a server. Its `repr` omits the credentials.
+    """Everything that a machine needs to reach the server of a pool. Its `repr` omits the credentials.
 
     Attributes:
         address: `HOST:PORT` of the server.
-        ca: The server's certificate in PEM format, which is the only one to trust.
+        fingerprint: Identifies the server's certificate, which is the only one to trust.
         user, token: The NATS user and its password. Every subject on which a node publishes contains its user.
+        can_launch: Whether the user may start jobs. The server enforces that; this only allows a clear error.
         min_nodes: A main node waits while its job has fewer nodes.
 
     Raises:
-        ConfigurationError: If the address or the user is invalid, or `ca` is empty.
+        ConfigurationError: If the address or the user is invalid.
     """
 
     address: str
-    ca: str = field(repr=False)
+    fingerprint: str = field(repr=False)
     user: str
     token: str = field(repr=False)
+    can_launch: bool = True
     min_nodes: int = 1
 
     def __post_init__(self) -> None:
         if self.min_nodes < 1:
-            raise ConfigurationError(f"an invite's min_nodes must be at least 1, but is {self.min_nodes}")
+            raise ConfigurationError("{} must be at least 1, but is {}", Option("min_nodes"), self.min_nodes)
         _, port = split_address(self.address)
         if port == 0:
             raise ConfigurationError(f"invalid server address {self.address!r}; expected a port from 1 to 65535")
-        if not _USER_NAME.fullmatch(self.user):
-            raise ConfigurationError(f"invalid user {self.user!r}; expected 1 to 64 letters, digits, - or _")
-        if not self.ca:
-            raise ConfigurationError("an invite needs the server's certificate")
+        check_user_name(self.user)
+
+    @property
+    def machine_name(self) -> str:
+        """The name under which this machine appears in the pool and its jobs."""
+        if self.user != OWNER:
+            return self.user
+        return re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname().partition(".")[0])[:64] or OWNER
+
+    def check_can_launch(self) -> None:
+        """Raise `ConfigurationError` unless this invite may start a job."""
+        if not self.can_launch:
+            raise ConfigurationError(
+                f"the invite of {self.user} may help with jobs, but not start them\n"
+                f"  run `geartrain invite {self.user} --launch` on the pool's server, and join with the new invite"
+            )
 
     def encode(self) -> str:
         """Return the invite as one line, which contains the credentials."""
-        return INVITE_PREFIX + base64.urlsafe_b64encode(json.dumps(asdict(self)).encode()).decode()
+        role = "L" if self.can_launch else "H"
+        fields = f"{self.address} {self.user} {role}{self.min_nodes} {self.token} {self.fingerprint}"
+        return INVITE_PREFIX + base64.urlsafe_b64encode(fields.encode()).decode().rstrip("=")
 
     @classmethod
     def parse(cls, line: str) -> Invite:
         """Invert `encode`. Raises `ConfigurationError`, which never quotes the line."""
-        line = line.strip()
+        line = "".join(line.split())  # a terminal or a mail program may have wrapped it
+        fields = None
         if line.startswith(INVITE_PREFIX):
-            with suppress(ValueError):  # pydantic's error quotes its input, so it must not be chained
-                return TypeAdapter(cls).validate_json(base64.urlsafe_b64decode(line.removeprefix(INVITE_PREFIX)))
-        raise ConfigurationError(f"the invite is incomplete or damaged\n{_HINT}")
+            with suppress(ValueError):
+                fields = _FIELDS.fullmatch(base64.urlsafe_b64decode(line.removeprefix(INVITE_PREFIX) + "==").decode())
+        if fields is None:
+            raise ConfigurationError(f"the invite is incomplete or damaged\n{_HINT}")
+        address, user, role, min_nodes, token, fingerprint = fields.groups()
+        return cls(address, fingerprint, user, token, can_launch=role == "L", min_nodes=int(min_nodes))
 
     @classmethod
     def load(cls, source: str | os.PathLike[str]) -> Invite:
         """Return the invite given as its line or as the path of its file. Raises `ConfigurationError`."""
         text = os.fspath(source)
-        if INVITE_PREFIX in text:
+        if INVITE_PREFIX in text and not os.path.exists(os.path.expanduser(text)):
             return cls.parse(text)
         try:
             with Path(text).expanduser().open(encoding="utf-8", errors="replace") as file:
@@ -106,12 +137,39 @@ class Invite:
         write_private_file(Path(path), self.encode() + "\n")
 
 
+def check_user_name(name: str) -> None:
+    """Raise `ConfigurationError` unless `name` can be part of a subject."""
+    if not re.fullmatch(USER_PATTERN, name):
+        raise ConfigurationError("invalid name {!r}; expected up to 64 letters, digits, - or _, such as laptop", name)
+
+
+def certificate_fingerprint(certificate: bytes) -> str:
+    """Return the `Invite.fingerprint` of a certificate in DER format."""
+    return base64.urlsafe_b64encode(hashlib.sha256(certificate).digest()[:_FINGERPRINT_BYTES]).decode()
+
+
+def _pinning_context(fingerprint: str) -> ssl.SSLContext:
+    """Return a context whose handshake fails, before anything is sent, unless the server has this certificate."""
+
+    class PinnedConnection(ssl.SSLObject):
+        def do_handshake(self) -> None:
+            super().do_handshake()
+            if certificate_fingerprint(self.getpeercert(binary_form=True) or b"") != fingerprint:
+                raise ssl.SSLCertVerificationError("the certificate has another fingerprint")
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # no authority is trusted. The server still proves that it has the key.
+    context.sslobject_class = PinnedConnection
+    return context
+
+
 def split_address(address: str) -> tuple[str, int]:
     """Return the parts of `HOST:PORT`. An IPv6 address keeps its brackets. Raises `ConfigurationError`."""
     match = _ADDRESS.fullmatch(address)
     if match is None or int(match["port"]) >= 2**16:
         shown = re.sub(r".*@", "...@", address)  # a NATS URL can contain a password
-        raise ConfigurationError(f"invalid server address {shown!r}; expected HOST:PORT, such as vm.example.org:4222")
+        raise ConfigurationError(f"invalid server address {shown!r}; expected HOST:PORT, such as vm.example.org:4333")
     return match["host"], int(match["port"])
 
 
@@ -140,12 +198,6 @@ async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConn
         InviteRejectedError: If the server has other credentials or another certificate.
         ConnectionError: If it cannot be reached.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # unlike the default context, it trusts no public authority
-    try:
-        context.load_verify_locations(cadata=invite.ca)
-    except (ssl.SSLError, TypeError):
-        raise InviteRejectedError(f"the certificate in the invite is invalid\n{_HINT}") from None
-
     address = invite.address
     connection = ServerConnection()
     connecting = True
@@ -158,7 +210,7 @@ async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConn
         await connection.connect(
             f"tls://{address}",
             name=name,
-            tls=context,
+            tls=_pinning_context(invite.fingerprint),
             tls_hostname=SERVER_NAME,
             user=invite.user,
             password=invite.token,
@@ -175,7 +227,10 @@ async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConn
         raise InviteRejectedError(f"the server at {address} is not the one that the invite pins\n{_HINT}") from error
     except (OSError, ValueError, nats.errors.Error) as error:
         if "authorization violation" in str(error).lower():
-            raise InviteRejectedError(f"the server at {address} refused the invite's credentials\n{_HINT}") from None
+            raise InviteRevokedError(
+                f"the server at {address} refused the invite of {invite.user}; it may have been revoked\n"
+                f"  get a new one with `geartrain invite {invite.user}` on that machine"
+            ) from None
         raise ConnectionError(f"cannot reach the server at {address}: {str(error) or 'no answer'}") from error
     finally:
         if connecting:

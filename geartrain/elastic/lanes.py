@@ -95,7 +95,7 @@ class Lanes:
         if status.st_uid != os.getuid() or not stat.S_ISDIR(status.st_mode) or status.st_mode & 0o077:
             raise PermissionError(f"other users have access to {folder}")
         # The whole path may have only about 100 characters.
-        return folder / wire_id(f"{self._invite.ca} {worker.hex()}").hex()[:16]
+        return folder / wire_id(f"{self._invite.fingerprint} {worker.hex()}").hex()[:16]
 
     async def _accept_siblings(self) -> None:
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from contextlib import closing
 
 from geartrain.common.errors import RunError
@@ -20,7 +19,7 @@ _POLL_SECONDS = 0.1
 
 def look_up_job(invite: Invite, timeout: float) -> JobSpec:
     """Do what `ElasticNode.wait_for_job` does, for `timeout` seconds at most."""
-    node = Member(id=random_id(), name=socket.gethostname())
+    node = Member(id=random_id(), name=invite.machine_name)
     with closing(Client(invite, node.id, "node")) as client:
         participant = Participant(client, node, timeout=timeout)
         log = JobLog(participant)

@@ -50,8 +50,11 @@ _STANDBY_WEIGHT = 1e-9  # not 0, since all other nodes may be gone
 def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float, *, is_main: bool) -> ElasticNode:
     """Return the node for `join_job`. Raises `ConfigurationError` if the invite cannot be read."""
     loaded = Invite.load(invite)
+    if is_main:
+        loaded.check_can_launch()
     connect = partial(Client, loaded, timeout=timeout)
-    return JobNode(ctx, recorder, connect, is_main=is_main, timeout=timeout, min_nodes=loaded.min_nodes)
+    name = loaded.machine_name
+    return JobNode(ctx, recorder, connect, is_main=is_main, timeout=timeout, min_nodes=loaded.min_nodes, name=name)
 
 
 @dataclass(eq=False)

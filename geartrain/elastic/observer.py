@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from contextlib import closing
 
 from geartrain.common.errors import ConfigurationError, RunError
@@ -14,37 +15,62 @@ from geartrain.elastic.heartbeat import (
     describe_version_mismatch,
     is_running,
     precedence,
+    read_heartbeats,
     read_presences,
     read_records,
 )
 from geartrain.elastic.invite import Invite
+from geartrain.elastic.pool.messages import MachineReport
 from geartrain.elastic.presence import NodeState
 from geartrain.elastic.protocol import random_id
-from geartrain.elastic.status import JobStatus, summarize_job
+from geartrain.elastic.server import JobServer
+from geartrain.elastic.status import JobStatus, NodePhase, summarize_job
 
 _POLL_SECONDS = 0.1
 _UNREACHABLE_SECONDS = 8.0
 _TIMEOUT_SECONDS = 30.0
 
 
-def status(invite: str | os.PathLike[str]) -> JobStatus:
-    """Return the progress and the nodes of the job whose main node is running. This listens for about a second.
+def status(invite: str | os.PathLike[str] | None = None) -> JobStatus:
+    """Return the machines of a pool, and the progress of its running job. This listens for about a second.
 
     Args:
-        invite: The invite from `serve`, or its path.
+        invite: An invite to the pool, or its path. By default, that of this machine.
 
     Raises:
         ConfigurationError: If the invite is invalid, the server rejects it, or the main node has another version.
         RunError: If the server cannot be reached.
     """
-    with closing(JobObserver(Invite.load(invite))) as observer:
+    with closing(observe(invite)) as observer:
         return observer.read()
 
 
-class JobObserver:
-    """A connection that reconnects until it is closed. It sends no heartbeats, so the nodes do not notice it."""
+def observe(invite: str | os.PathLike[str] | None) -> JobObserver:
+    """Return an observer for the argument of `status`."""
+    if invite is not None:
+        return JobObserver(Invite.load(invite))
+    server = JobServer()
+    own = server.machine_invite()
+    if own is None:
+        raise ConfigurationError(
+            "this machine is in no pool; create one with `geartrain invite NAME`, or give an invite"
+        )
+    if not server.serves(own):
+        return JobObserver(own)
+    if not server.is_running:
+        raise RunError("the pool's server is not running; `geartrain run` and `geartrain serve` start it")
+    return JobObserver(own, server.invited_names())
 
-    def __init__(self, invite: Invite) -> None:
+
+class JobObserver:
+    """A connection that reconnects until it is closed. It sends no heartbeats, so the nodes do not notice it.
+
+    Args:
+        invited: The machines to list even if they are offline.
+    """
+
+    def __init__(self, invite: Invite, invited: Sequence[str] = ()) -> None:
+        self._invited = invited
         self._client = Client(invite, random_id(), "observer")
 
     def read(self) -> JobStatus:
@@ -70,6 +96,16 @@ class JobObserver:
         self._client.check()
         if self._client.listening_seconds() < DISCOVERY_SECONDS:
             return None
+        machines: dict[str, NodePhase] = dict.fromkeys(self._invited, "offline")
+        for name, heartbeat in read_heartbeats(self._client, "machine", MachineReport).items():
+            report = heartbeat.message
+            if report is None:
+                machines[name] = "another version"
+            elif heartbeat.age < SILENCE_SECONDS and not report.has_left:
+                machines[name] = report.state
+        return self._job_status().with_machines(machines)
+
+    def _job_status(self) -> JobStatus:
         alive = {}
         for heartbeat in read_presences(self._client).values():
             presence = heartbeat.message

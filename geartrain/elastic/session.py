@@ -80,6 +80,7 @@ class NodeSession(ElasticNode):
         connect: Returns a new transport with the given address and role.
         timeout: Seconds after which a node without progress falls silent, and one without a main node leaves.
         min_nodes: The main node waits while the job has fewer nodes.
+        name: The node's label. By default, the host name.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class NodeSession(ElasticNode):
         is_main: bool,
         timeout: float,
         min_nodes: int = 1,
+        name: str | None = None,
     ) -> None:
         self.is_main = is_main
         self._ctx = ctx
@@ -98,6 +100,7 @@ class NodeSession(ElasticNode):
         self._create_transport = connect
         self._timeout = timeout
         self._min_nodes = min_nodes
+        self._name = name or socket.gethostname()
         self._workers = NodeWorkers(ctx)
         self._background_workers = NodeWorkers(ctx)  # for the task that acknowledges a delayed round
         shared = self._workers.share([secrets.randbits(31), random_id(), is_main])
@@ -142,7 +145,7 @@ class NodeSession(ElasticNode):
     def _own_member(self) -> Member:
         return Member(
             id=self.id,
-            name=socket.gethostname(),
+            name=self._name,
             device=device_name(self._ctx.device),
             shards=(0,) * self._ctx.num_workers,
             free_memory=psutil.virtual_memory().available // self._ctx.num_workers,

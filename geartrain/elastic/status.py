@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
@@ -18,7 +17,22 @@ from geartrain.elastic.presence import NodeState, Presence
 
 JobState = Literal["not started", "training", "waiting for nodes", "stopped", "failed", "finished"]
 NodePhase = Literal[
-    "training", "late", "standby", "paused", "joining", "downloading", "finished", "disconnected", "left", "evicted"
+    "training",
+    "late",
+    "standby",
+    "paused",
+    "joining",
+    "downloading",
+    "finished",
+    "disconnected",
+    "left",
+    "evicted",
+    "idle",
+    "receiving files",
+    "starting",
+    "failed",
+    "another version",
+    "offline",
 ]
 
 _DEPARTURES: dict[str, NodePhase] = {"failed": "disconnected", "late": "late", "left": "left", "evicted": "evicted"}
@@ -95,41 +109,29 @@ class JobStatus:
             yield Paragraph(self.failure, "red")
         if self.nodes:
             yield Paragraph("")
-            yield _node_table(self.nodes)
+            yield _machine_table(self.nodes) if self.job_id is None else _node_table(self.nodes)
         if self.job_id is not None:
             yield Paragraph("")
             yield Paragraph(self._summary(), "dim")
         for event in self.events if details else self.events[-_SHOWN_EVENTS:]:
             yield Paragraph(event, "dim")
 
-    def changes_since(self, previous: JobStatus) -> list[str]:
-        """Return a line for each event that `previous` lacks, and one more if the job's state has changed."""
-        lines = []
-        known = Counter(previous.events)  # a node can join or fail twice after the same step
-        for event in self.events:
-            if known[event] > 0:
-                known[event] -= 1
-            else:
-                lines.append(f"Node {event}")
-        if self.state != previous.state:
-            lines.append(self._describe_state())
-        return lines
-
-    def _describe_state(self) -> str:
-        if self.state == "finished":
-            return f"The job finished after step {self.step}."
-        if self.state == "failed":
-            return f"The job failed after step {self.step}: {self.failure}"
-        if self.state == "stopped":
-            return f"The job stopped after step {self.step}, because its main node is gone."
-        return f"The job is {self.state}."
+    def with_machines(self, machines: Mapping[str, NodePhase]) -> JobStatus:
+        """Return a copy that also lists the machines of the pool that are not among the job's nodes."""
+        listed = {node.name for node in self.nodes}
+        others = [
+            NodeStatus(name=name, device="", state=state) for name, state in machines.items() if name not in listed
+        ]
+        return replace(self, nodes=(*self.nodes, *sorted(others, key=lambda node: node.name)))
 
     def __repr__(self) -> str:
         return escape_control_characters(as_text(self.display_items()))
 
     def _headline(self) -> str:
         if self.state == "not started":
-            return "The server is running, and no main node is connected."
+            if any(node.state not in ("idle", "offline", "another version") for node in self.nodes):
+                return "A job is starting."
+            return "The pool is ready, and no job is training."
         parts = [self.name]
         if self.state != "training":
             parts.append(self.state)
@@ -282,6 +284,13 @@ def _departed_nodes(
         if name not in listed and event.node_id not in alive and record.member(event.node_id) is None:
             absent = max(now - event.time, 0.0)
             yield NodeStatus(name=name, device=event.device, state=_DEPARTURES[event.kind], absent_seconds=absent)
+
+
+def _machine_table(nodes: tuple[NodeStatus, ...]) -> Table:
+    table = Table("machine", "state")
+    for node in nodes:
+        table.add_row(node.name, node.state)
+    return table
 
 
 def _node_table(nodes: tuple[NodeStatus, ...]) -> Table:

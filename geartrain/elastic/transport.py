@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Literal, Protocol
 if TYPE_CHECKING:
     from geartrain.elastic.channel import Channel
 
-Sender = Literal["main", "node"]
-"""The two kinds of heartbeat: the record of a main node, and the presence of another node."""
+Sender = Literal["main", "node", "machine"]
+"""The kinds of heartbeat: a main node's record, another node's presence, and the state of a machine of the pool."""
 
 Role = Literal["main", "node", "worker", "observer"]
 """Who uses a transport: the first worker of the main node or of another node, any further worker, or a viewer."""

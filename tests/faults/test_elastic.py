@@ -86,7 +86,7 @@ def test_every_job_gets_every_kind_of_fault(chaos):
 @pytest.fixture(scope="module")
 def invite():
     credentials = create_credentials()
-    return Invite("127.0.0.1:1", credentials.certificate, "user", credentials.token).encode()
+    return Invite("127.0.0.1:1", credentials.fingerprint, "user", "token").encode()
 
 
 def task(**options):

@@ -16,27 +16,27 @@ from geartrain.cli.output import print_result, stdout_console
 from geartrain.common.errors import RunError
 from geartrain.common.terminal_text import escape_control_characters, wrap_text
 
-HELP_EPILOG = "Examples:\n\ngeartrain status job/invite\n\ngeartrain status job/invite --json"
+HELP_EPILOG = "Examples:\n\ngeartrain status\n\ngeartrain status --json"
 
 _REFRESH_SECONDS = 1.0
 
 
 def status(
     invite: Annotated[
-        str,
+        str | None,
         typer.Argument(
-            metavar="INVITE",
+            metavar="[INVITE]",
             envvar="GEARTRAIN_JOIN",
             show_envvar=False,
-            help="The invite from `geartrain serve`, or its path, here or in $GEARTRAIN_JOIN.",
+            help="An invite or its path. Default: $GEARTRAIN_JOIN, or else this machine's pool.",
             show_default=False,
         ),
-    ],
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show the progress and the nodes of an elastic job.
+    """Show the machines of the pool, and the progress of its job.
 
-    On a terminal, it is updated until the job ends or you press Ctrl-C. In a pipe or with --json, it is printed once.
+    While a job runs, a terminal is updated until it ends or you press Ctrl-C. Otherwise, the status is printed once.
     """
     if as_json or not sys.stdout.isatty() or stdout_console().is_dumb_terminal:
         print_result(geartrain.status(invite), as_json, details=False)
@@ -44,15 +44,17 @@ def status(
         _show_live(invite)
 
 
-def _show_live(invite: str) -> None:
+def _show_live(invite: str | None) -> None:
     from rich.live import Live
     from rich.text import Text
 
-    from geartrain.elastic.invite import Invite
-    from geartrain.elastic.observer import JobObserver
+    from geartrain.elastic.observer import observe
 
-    with closing(JobObserver(Invite.load(invite))) as observer:
+    with closing(observe(invite)) as observer:
         current = observer.read()
+        if current.state == "not started" and all(node.state in ("idle", "offline") for node in current.nodes):
+            print_result(current, as_json=False, details=False)
+            return
         with Live(Text(str(current)), console=stdout_console(), auto_refresh=False) as live:
             while current.state not in ("finished", "failed"):
                 time.sleep(_REFRESH_SECONDS)
@@ -67,8 +69,8 @@ def _show_live(invite: str) -> None:
 
 COMMAND = CommandSpec(
     status,
-    heading="Train and compare",
-    summary="Show the progress and the nodes of an elastic job.",
-    position=16,
+    heading="Use several machines",
+    summary="Show the machines of the pool, and the progress of its job.",
+    position=3,
     epilog=HELP_EPILOG,
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import pkgutil
 import re
 import sys
@@ -15,7 +16,8 @@ from typing import Annotated, Any, cast
 import typer
 
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.errors import reject_engine_under_launcher, run_and_report
+from geartrain.cli.commands.run import train_on_pool
+from geartrain.cli.errors import ARGUMENTS_KEY, reject_engine_under_launcher, run_and_report
 from geartrain.cli.flags import JsonFlag, training_flag
 from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.common.errors import ConfigurationError
@@ -70,6 +72,7 @@ def _with_training_flags(command: Callable[..., None]) -> Callable[..., None]:
 
 @_with_training_flags
 def train(
+    context: typer.Context,
     task: Annotated[
         list[str],
         _typer_option("NAME", "A built-in task (geartrain list tasks), or FILE.py:NAME. Repeat it to train several."),
@@ -80,6 +83,7 @@ def train(
     resume: Annotated[
         str | None, _typer_option("[DIR]", "Continue from the last checkpoint in DIR, or in --out.")
     ] = None,
+    pool: Annotated[bool, typer.Option("--pool", help="Let the machines of your pool help, as in `run`.")] = False,
     as_json: JsonFlag = False,
     **options: Any,
 ) -> None:
@@ -93,10 +97,14 @@ def train(
     layer_groups = options.pop("layer_groups")
     options["checkpoint_every"] = _parse_checkpoint_interval(options["checkpoint_every"])
     folder = resolve_run_folder(out, resume, allow_url=True)
-    if folder is None:
+    if folder is None and (pool or not _is_helper(options)):
         raise ConfigurationError("train needs a folder for the model; give --out DIR, or --resume DIR")
-    if out is None and not exists(folder):
+    if out is None and folder is not None and not exists(folder):
         raise ConfigurationError(f"there is no training to resume in {str(folder)!r}; begin one with --out")
+    if pool:
+        if options["join"] is not None or options["main"] is not None:
+            raise ConfigurationError("--pool makes this machine the main node of its pool; leave out --join and --main")
+        raise typer.Exit(train_on_pool(context.meta[ARGUMENTS_KEY]))
     import_torch_with_gc_paused()
     from geartrain.cli.output import print_json, print_notes, print_text
     from geartrain.core.results.run_result import RunResult
@@ -123,12 +131,20 @@ def train(
         try:
             code = run_and_report(command, show, as_json, options["timeout"])
         except KeyboardInterrupt:
-            if len(task) == 1 and layer_groups is None:
+            if folder is None:
+                print_notes("Interrupted.")
+            elif len(task) == 1 and layer_groups is None:
                 print_notes(describe_interruption(folder))
             else:
                 print_notes("Interrupted. Add --resume to continue each task from its last checkpoint, if it has one.")
             code = 130
     raise typer.Exit(code)
+
+
+def _is_helper(options: dict[str, Any]) -> bool:
+    """Return whether this launch is a node of an elastic job other than the main one, and so needs no folder."""
+    is_main = os.environ.get("GEARTRAIN_MAIN") == "1" if options["main"] is None else options["main"]
+    return bool(options["join"] or os.environ.get("GEARTRAIN_JOIN")) and not is_main
 
 
 def _parse_checkpoint_interval(text: str | None) -> int | str | None:

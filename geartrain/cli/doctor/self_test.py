@@ -45,7 +45,8 @@ from geartrain.core.trace.run_files import pretty_json, software_versions, to_js
 from geartrain.elastic.invite import Invite, split_address
 from geartrain.elastic.join import JOIN_VARIABLE
 from geartrain.elastic.loopback_nodes import run_as_nodes
-from geartrain.elastic.server import find_nats_server, serve
+from geartrain.elastic.nats_program import find_nats_server
+from geartrain.elastic.server import serve
 from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.cluster import Cluster
@@ -465,7 +466,9 @@ class _FamilyTester:
         try:
             find_nats_server()
         except ConfigurationError:
-            return replace(result, outcome="skipped", reason="this needs nats-server, as `geartrain serve` does")
+            return replace(
+                result, outcome="skipped", reason="this needs nats-server, which `geartrain invite` downloads"
+            )
         try:
             with tempfile.TemporaryDirectory() as job, serve("127.0.0.1:0", job, min_nodes=2) as server:
                 node = _LoopbackNode(

@@ -144,7 +144,7 @@ class TrainingOptions:
     )
     join: str | Path | None = _option(
         None,
-        "Join an elastic job as one node: the invite from `geartrain serve`, or its path. Default: $GEARTRAIN_JOIN.",
+        "Join an elastic job as one node: the invite from `geartrain invite`, or its path. Default: $GEARTRAIN_JOIN.",
         is_secret=True,
         details="`workers` and `out` are then those of this node.",
         metavar="INVITE",

@@ -1,0 +1,78 @@
+"""The `geartrain join` command."""
+
+from __future__ import annotations
+
+import signal
+import time
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+import geartrain
+from geartrain.cli.command import CommandSpec
+from geartrain.cli.output import print_notes
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.terminal_text import escape_control_characters, wrap_text
+
+HELP_EPILOG = "Examples:\n\ngeartrain join gt1-MTkyLjE2...\n\ngeartrain join"
+
+WorkersFlag = Annotated[
+    int | None,
+    typer.Option(metavar="N", help="How many copies of a script run on this machine. Default: one per NVIDIA GPU."),
+]
+
+
+def join(
+    invite: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[INVITE]",
+            help="The invite from `geartrain invite`, or its path. Default: the last one.",
+            show_default=False,
+        ),
+    ] = None,
+    workers: WorkersFlag = None,
+) -> None:
+    """Let this machine help with every job of a pool, until Ctrl-C or SIGTERM.
+
+    It receives each job's code and data, and runs them with your permissions. Between jobs, it uses no GPU. It
+    reconnects by itself, and needs no open port.
+    """
+    import asyncio
+
+    from geartrain.elastic.pool.machine import Machine
+
+    server = geartrain.JobServer()
+    loaded = server.machine_invite() if invite is None else geartrain.Invite.load(invite)
+    if loaded is None:
+        raise ConfigurationError(
+            "this machine has not joined a pool yet\n"
+            "  run `geartrain invite NAME` on your main machine, and then the command that it prints here"
+        )
+
+    def remember() -> None:
+        if not server.serves(loaded):  # the server's machine keeps its own invite
+            loaded.write(server.invite_path)
+
+    machine = Machine(loaded, workers, _print_with_time, remember)
+    print_notes(
+        f"Joining the pool at {loaded.address} as {loaded.machine_name}. Ctrl-C leaves it.",
+        "Its launchers and its server can run any code on this machine, as your user.",
+    )
+    if asyncio.run(machine.run()) == signal.SIGINT:
+        raise typer.Exit(130)
+
+
+def _print_with_time(line: str) -> None:
+    with suppress(OSError):  # the terminal may be gone
+        print(wrap_text(escape_control_characters(line), time.strftime("%H:%M:%S  ")), flush=True)
+
+
+COMMAND = CommandSpec(
+    join,
+    heading="Use several machines",
+    summary="Let this machine help with the jobs of a pool.",
+    position=1,
+    epilog=HELP_EPILOG,
+)

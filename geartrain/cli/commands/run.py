@@ -1,0 +1,182 @@
+"""The `geartrain run` command, and `geartrain train --pool`."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+import geartrain
+from geartrain.cli.command import Command, CommandSpec
+from geartrain.cli.commands.join import WorkersFlag
+from geartrain.common.errors import ConfigurationError, GeartrainError
+from geartrain.common.terminal_text import escape_control_characters, wrap_text
+
+if TYPE_CHECKING:
+    from geartrain.elastic.invite import Invite
+    from geartrain.elastic.pool.launcher import RunRequest
+
+HELP_EPILOG = (
+    "Examples:\n\n"
+    "geartrain run sft.py --lr 3e-4\n\n"
+    "geartrain run --resume\n\n"
+    "geartrain run --include data --env HF_TOKEN -- uv run train.py"
+)
+
+_TRAIN = ["geartrain", "train"]
+
+_LOCAL_TRAIN_FLAGS = ("--out", "--resume", "--workers", "--ranks", "--device", "--micro-batch", "--log-to")
+"""The flags of `train` that concern only the machine on which they are given."""
+
+
+class _RunCommand(Command):
+    """Everything after the script's name belongs to the script."""
+
+    allow_interspersed_args = False
+
+
+def _repeated_flag(metavar: str, text: str) -> Any:
+    return typer.Option(metavar=metavar, help=f"{text} Can be repeated.")
+
+
+def run(
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="SCRIPT [ARGS]", help="A Python file or any command, with its arguments.", show_default=False
+        ),
+    ] = None,
+    resume: Annotated[
+        bool, typer.Option("--resume", help="Continue from the last checkpoint. Without SCRIPT, repeat the last run.")
+    ] = False,
+    strategy: Annotated[str | None, typer.Option(metavar="NAME", help="The strategy, instead of auto.")] = None,
+    include: Annotated[list[str] | None, _repeated_flag("PATH", "Also send this file or folder, of any size.")] = None,
+    exclude: Annotated[list[str] | None, _repeated_flag("PATH", "Do not send this path or glob pattern.")] = None,
+    env: Annotated[list[str] | None, _repeated_flag("NAME", "Send this environment variable.")] = None,
+    min_nodes: Annotated[
+        int | None, typer.Option(metavar="N", help="Pause training while there are fewer machines, with this one.")
+    ] = None,
+    workers: WorkersFlag = None,
+) -> None:
+    """Run a training script here, and let every machine of the pool help.
+
+    The script's input, output and exit code are its own. It starts at once, and other machines join when they are
+    ready. They get the files in this folder that git does not ignore, and those that the arguments name.
+
+    Give the options of `run` before SCRIPT.
+    """
+    from geartrain.elastic.pool.launcher import ProjectState, RunRequest
+
+    given = {
+        "command": command or None,
+        "strategy": strategy,
+        "include": include or None,
+        "exclude": exclude or None,
+        "variables": env or None,
+        "num_workers": workers,
+        "min_nodes": min_nodes,
+    }
+    options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    if command:
+        request = RunRequest(**options)
+    elif not resume:
+        raise ConfigurationError("run needs a script, as in `geartrain run train.py`")
+    elif (last_run := ProjectState.load().last_run) is None:
+        raise ConfigurationError("nothing has run in this folder yet; use `geartrain run --resume SCRIPT`")
+    else:
+        request = last_run.model_copy(update=options)
+        _say(f"resuming {shlex.join(request.command)}")
+    raise typer.Exit(_launch(request, resume=resume))
+
+
+def train_on_pool(arguments: list[str]) -> int:
+    """Run `geartrain train` with these arguments on the pool, and return its exit code."""
+    from geartrain.elastic.pool.launcher import RunRequest
+
+    own = [argument for argument in _without_flags(arguments, ("--config",)) if argument != "--pool"]
+    return _launch(RunRequest(command=[*_TRAIN, *own]), resume=False)  # the file's options are among the arguments
+
+
+def _launch(request: RunRequest, *, resume: bool) -> int:
+    import asyncio
+
+    from geartrain.elastic.pool.launcher import Launcher
+
+    _check_command(request.command)
+    command = request.command
+    node_command = request.command
+    if command[:2] == _TRAIN:
+        command = [sys.executable, "-m", *_train_command(request, resume)]
+        node_command = [word for word in _without_flags(command, _LOCAL_TRAIN_FLAGS) if word != "--overwrite"]
+    launcher = Launcher(_launching_invite(), request, node_command, _say)
+    return asyncio.run(launcher.run(command, resume=resume))
+
+
+def _check_command(command: list[str]) -> None:
+    program = command[0]
+    if "GEARTRAIN_END_FILE" in os.environ:
+        raise ConfigurationError("this command is already part of a job on the pool, and cannot start another")
+    if program.endswith(".py"):
+        if not os.path.isfile(program):
+            raise ConfigurationError("there is no script {!r}", program)
+    elif command[:2] != _TRAIN and shutil.which(program) is None:
+        raise ConfigurationError("{!r} is neither a Python file nor a program on the PATH", program)
+
+
+def _train_command(request: RunRequest, resume: bool) -> list[str]:
+    command = list(request.command)
+    if request.strategy is not None:
+        command = [*_without_flags(command, ("--strategy",)), f"--strategy={request.strategy}"]
+    flags = {word.partition("=")[0] for word in command}
+    if flags.isdisjoint(("--strategy", "--config")):
+        command.append("--strategy=auto")
+    if resume and "--resume" not in flags:
+        command = [*(word for word in command if word != "--overwrite"), "--resume"]
+    return command
+
+
+def _without_flags(arguments: list[str], flags: tuple[str, ...]) -> list[str]:
+    """Return `arguments` without these flags and their values."""
+    kept = []
+    for previous, argument in zip(["", *arguments], arguments, strict=False):
+        is_value = previous in flags and not argument.startswith("--")
+        if not is_value and argument.partition("=")[0] not in flags:
+            kept.append(argument)
+    return kept
+
+
+def _launching_invite() -> Invite:
+    """Return this machine's invite. If the pool's server belongs here, or there is no pool yet, start it."""
+    server = geartrain.JobServer()
+    invite = server.machine_invite()
+    if invite is None or server.serves(invite):
+        try:
+            if server.start_in_background(is_public=False):
+                _say("started the pool's server; `geartrain serve --stop` stops it")
+        except GeartrainError as error:
+            _say(f"the pool's server cannot start, so no machine can help: {error}")
+            return server.offline_invite()
+        invite = server.machine_invite()
+        assert invite is not None, "the server has written it"
+    invite.check_can_launch()
+    return invite
+
+
+def _say(line: str) -> None:
+    with suppress(OSError):  # a closed pipe must not end the script
+        print(wrap_text(escape_control_characters(line), "geartrain: "), file=sys.stderr, flush=True)
+
+
+COMMAND = CommandSpec(
+    run,
+    heading="Use several machines",
+    summary="Run a training script on all machines of the pool.",
+    position=2,
+    epilog=HELP_EPILOG,
+    command_class=_RunCommand,
+)

@@ -1,0 +1,78 @@
+"""Measures whether the other machines have made a job faster."""
+
+from __future__ import annotations
+
+import statistics
+
+from geartrain.common.job_record import JobRecord
+from geartrain.common.number_format import format_duration
+
+_MIN_TIMINGS = 3
+_NOISE = 0.05
+
+
+class SpeedupMeter:
+    """Compares the time of the steps in which other nodes took part with the main node's time for a step alone.
+
+    Every pause in those steps counts against the other nodes, even one for an evaluation.
+    """
+
+    def __init__(self) -> None:
+        self._previous: JobRecord | None = None
+        self._names: set[str] = set()
+        self._step_seconds_alone: list[float] = []
+        self._shared_steps = 0
+        self._shared_seconds = 0.0
+        self._is_shared = False  # since the previous record
+
+    def update(self, record: JobRecord) -> None:
+        """Take the main node's newest record."""
+        previous = self._previous
+        if previous is None or previous.main_id != record.main_id:
+            self._previous = record
+            return
+        has_others = len(record.members) > 1 or bool(record.joining)
+        self._names.update(member.name for member in record.members[1:])
+        self._is_shared = self._is_shared or has_others
+        steps = record.step - previous.step
+        if steps <= 0:
+            return
+        seconds = record.time - previous.time
+        if previous.num_commits > 0 and self._is_shared:  # the time before the first commit is that of the start
+            self._shared_steps += steps
+            self._shared_seconds += seconds
+        elif previous.num_commits > 0:
+            self._step_seconds_alone.append(seconds / steps)
+        self._previous = record
+        self._is_shared = has_others
+
+    def describe(self, total_seconds: float) -> str | None:
+        """Return the result for a command that has taken `total_seconds`, or None if it has not trained."""
+        record = self._previous
+        if record is None or record.num_commits == 0:
+            return None
+        name = record.main.name
+        if not self._names:
+            return f"{name} trained alone; no other machine took part"
+        machines = f"{len(self._names) + 1} machines"
+        if self._shared_steps == 0:
+            return f"{machines}, but the others came too late to help {name}"
+
+        is_timed = len(self._step_seconds_alone) >= _MIN_TIMINGS
+        if is_timed:
+            step_seconds = statistics.median_low(self._step_seconds_alone)
+        elif record.main.speed and record.spec.batch:
+            # A part of a batch often takes longer per sample than the whole, so this flatters the other machines.
+            step_seconds = record.spec.batch / record.main.speed
+        else:
+            return f"{machines}; {name} never trained alone, so the speedup is unknown"
+        seconds_alone = total_seconds - self._shared_seconds + self._shared_steps * step_seconds
+        speedup = seconds_alone / total_seconds
+        times = f"{format_duration(total_seconds)} instead of about {format_duration(seconds_alone)}"
+        if speedup < 1 - _NOISE:
+            return f"{machines}, but slower than {name} alone: {times}"
+        if speedup < 1 + _NOISE:
+            return f"{machines}, but no faster than {name} alone"
+        if not is_timed:
+            return f"{machines}, at best {speedup:.1f} times as fast as {name}, which was not timed alone"
+        return f"{machines}, {speedup:.1f} times as fast as {name} alone: {times}"
