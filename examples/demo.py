@@ -1,6 +1,6 @@
 """Train a model on handwritten digits, use it, compare four strategies, survive a node failure, and write one report.
 
-`make demo` runs this. It needs no GPU and downloads nothing. The last part runs only if `nats-server` is installed.
+`make demo` runs this. It needs no GPU. The last part downloads `nats-server` once, unless that is installed.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class SecondNode(gt.Callback):
 
     def start(self) -> None:
         command = [sys.executable, "-m", "geartrain", "train", "--task", "digits", "--device", "cpu"]
-        command += ["--join", str(self.invite), "--out", str(self.invite.parent / "second-node")]
+        command += ["--join", str(self.invite)]
         with self.log_path.open("w") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, "OMP_NUM_THREADS": "1"})
 

@@ -40,6 +40,9 @@ MAX_EARLY_BYTES = 2**27
 
 TICK_SECONDS = 0.1
 
+MAIN_PREFIX = "main"
+"""Begins the addresses and wire IDs of a main node's workers, so that receivers can check the right to use them."""
+
 _WAITING_SECONDS = 1.0
 _LINGER_SECONDS = 60.0  # for which a closed channel keeps sending to a peer that accepts nothing
 _IDLE_PEER_SECONDS = 600.0
@@ -53,7 +56,8 @@ _MessageKey = tuple[bytes, int, int]  # sender, tag and number
 
 def wire_id(name: str) -> bytes:
     """Return the 16 bytes that stand for a worker's address or a channel's name in frames."""
-    return hashlib.blake2b(name.encode(), digest_size=16).digest()
+    prefix = MAIN_PREFIX.encode() if name.startswith(MAIN_PREFIX) else b""
+    return prefix + hashlib.blake2b(name.encode(), digest_size=16 - len(prefix)).digest()
 
 
 class _IncomingMessage:

@@ -86,6 +86,11 @@ class ChunkHeader(NamedTuple):
         return _HEADER.pack(*self) + payload
 
 
+def frame_sender(frame: bytes) -> bytes:
+    """Return the `ChunkHeader.sender` that a frame claims, or nothing if it is too short."""
+    return bytes(_HEADER.unpack_from(frame)[2]) if len(frame) >= _HEADER.size else b""
+
+
 def parse_frame(frame: bytes) -> tuple[ChunkHeader, memoryview]:
     """Return a frame's header and payload. Raises `ValueError` if it is malformed or oversized."""
     if not _HEADER.size <= len(frame) <= _HEADER.size + MAX_CHUNK_BYTES:

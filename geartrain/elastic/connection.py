@@ -41,7 +41,8 @@ def subject(user: str, *tokens: object) -> str:
 
         geartrain.USER.main.ADDRESS             the heartbeats of a main node
         geartrain.USER.node.ADDRESS             those of another node
-        geartrain.USER.chunks.RECEIVER.LANE     the frames of transfers
+        geartrain.USER.main.RECEIVER.LANE       the frames that a main node sends
+        geartrain.USER.chunks.RECEIVER.LANE     those of another node
         geartrain.USER.machine.NAME             the heartbeats of `geartrain join`
         geartrain.USER.job                      the job that a launcher offers to those machines
         geartrain.USER.request.LAUNCHER         a machine's request for a part of a file

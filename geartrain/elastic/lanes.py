@@ -15,8 +15,8 @@ from pathlib import Path
 
 from nats.aio.msg import Msg
 
-from geartrain.elastic.channel import TICK_SECONDS, Transfers, wire_id
-from geartrain.elastic.chunks import FRAME_OVERHEAD_BYTES, MAX_BYTES_IN_FLIGHT, MAX_CHUNK_BYTES, NUM_LANES
+from geartrain.elastic.channel import MAIN_PREFIX, TICK_SECONDS, Transfers, wire_id
+from geartrain.elastic.chunks import FRAME_OVERHEAD_BYTES, MAX_BYTES_IN_FLIGHT, MAX_CHUNK_BYTES, NUM_LANES, frame_sender
 from geartrain.elastic.connection import EventLoopThread, PersistentConnection, subject
 from geartrain.elastic.invite import Invite
 
@@ -41,7 +41,7 @@ class Lanes:
         self._is_sending = False
         self._siblings: dict[bytes, asyncio.StreamWriter | None] = {}
         for lane in range(NUM_LANES):
-            subscriptions = {_lane_subject("*", self.transfers.id, lane): self._handle}
+            subscriptions = {subject("*", "*", self.transfers.id.hex(), lane): self._handle}
             connection = PersistentConnection(invite, f"{address} lane {lane}", subscriptions, _PATIENCE_SECONDS)
             self.connections.append(connection)
             self.thread.spawn(connection.run())
@@ -58,7 +58,8 @@ class Lanes:
                 self.thread.spawn(self._connect_to_sibling(peer))
 
     def _handle(self, message: Msg) -> None:
-        self.transfers.handle(message.data)
+        if message.subject.split(".")[2] == _subject_kind(frame_sender(message.data)):
+            self.transfers.handle(message.data)
 
     def _publish(self, peer: bytes, lane: int, frame: bytes) -> None:
         self._outbox.append((peer, lane, frame))
@@ -75,7 +76,8 @@ class Lanes:
                 peer, lane, frame = self._outbox.popleft()
                 writer = self._siblings.get(peer)
                 if writer is None or writer.is_closing():
-                    await self.connections[lane].publish(_lane_subject(self._invite.user, peer, lane), frame)
+                    name = subject(self._invite.user, _subject_kind(self.transfers.id), peer.hex(), lane)
+                    await self.connections[lane].publish(name, frame)
                 elif writer.transport.get_write_buffer_size() < 2 * MAX_BYTES_IN_FLIGHT:
                     writer.write(_LENGTH.pack(len(frame)) + frame)
 
@@ -132,5 +134,6 @@ class Lanes:
             await asyncio.sleep(TICK_SECONDS)
 
 
-def _lane_subject(user: str, receiver: bytes, lane: int) -> str:
-    return subject(user, "chunks", receiver.hex(), lane)
+def _subject_kind(sender: bytes) -> str:
+    """Frames of a main node, such as the state for a joining node, count only where others cannot publish."""
+    return "main" if sender.startswith(MAIN_PREFIX.encode()) else "chunks"

@@ -25,6 +25,7 @@ from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.membership import Members
 from geartrain.elastic.catch_up import StateRoute, StateTransfers
+from geartrain.elastic.channel import MAIN_PREFIX
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.group import ElasticGroup
 from geartrain.elastic.job_log import JobLog
@@ -103,7 +104,7 @@ class NodeSession(ElasticNode):
         self._name = name or socket.gethostname()
         self._workers = NodeWorkers(ctx)
         self._background_workers = NodeWorkers(ctx)  # for the task that acknowledges a delayed round
-        shared = self._workers.share([secrets.randbits(31), random_id(), is_main])
+        shared = self._workers.share([secrets.randbits(31), (MAIN_PREFIX if is_main else "") + random_id(), is_main])
         self.seed, self._launch_id, _ = shared[0]
         if any(worker_is_main != is_main for _, _, worker_is_main in shared):
             raise ConfigurationError("only some workers of this launch are the main node; give all the same setting")

@@ -24,7 +24,9 @@ CLI_ONLY = {
     "out",
     "overwrite",
     "plot",
+    "pool",
     "search",
+    "stop",
     "trust",
     "verbose",
 }
@@ -42,8 +44,8 @@ FUNCTIONS = {
 }
 """The functions that each command calls, one in each of its modes."""
 
-PYTHON_ONLY = {"progress", "callbacks", "executor", "tasks", "name"}
-"""Parameters that commands derive: from a repeated flag, or from the file to write."""
+PYTHON_ONLY = {"progress", "callbacks", "executor", "tasks", "name", "folder", "min_nodes"}
+"""Parameters that commands derive: from a repeated flag, from the file to write, or from the pool."""
 
 
 def option_names(command):

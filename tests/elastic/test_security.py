@@ -12,7 +12,7 @@ import sys
 import textwrap
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 import pytest
@@ -21,26 +21,26 @@ import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.redaction import redact_invites
-from geartrain.elastic import server as server_module
-from geartrain.elastic.client import Client
+from geartrain.elastic.channel import wire_id
+from geartrain.elastic.chunks import ChunkHeader, FrameKind
+from geartrain.elastic.connection import subject
 from geartrain.elastic.credentials import create_credentials
-from geartrain.elastic.invite import SERVER_NAME, InviteRejectedError, connect, split_address
+from geartrain.elastic.invite import InviteRejectedError, InviteRevokedError, connect, split_address
 from geartrain.elastic.state_transfer import receive_state
 from geartrain.trainer.run.config import TrainConfig
-from tests.elastic.test_client import heard, join, start_transfer, wait_until
-from tests.job_server import start_server
+from tests.elastic.test_client import heard, join, on_raw_connection, wait_until
 
 CREDENTIALS = create_credentials()
-INVITE = gt.Invite("127.0.0.1:1", CREDENTIALS.certificate, "user", CREDENTIALS.token)
+INVITE = gt.Invite("127.0.0.1:1", CREDENTIALS.fingerprint, "user", CREDENTIALS.users["owner"].token)
 LINE = INVITE.encode()
 MISTYPED = {
-    "without its prefix": LINE.partition(":")[2],
+    "without its prefix": LINE.partition("-")[2],
     "without its first letter": LINE[1:],
     "without its end": LINE[:-9],
-    "only its end": LINE[-199:],
+    "only its end": LINE[-90:],
     "with a gap": LINE[:40] + LINE[41:],
     "in quotes": f"'{LINE}'",
-    "wrapped": "\n".join(textwrap.wrap(LINE[3:], 79)),
+    "wrapped": "\n".join(textwrap.wrap(LINE[3:], 79, break_on_hyphens=False)),
 }
 
 
@@ -68,7 +68,10 @@ def talk_to_server(invite, request, *, use_tls=True):
         assert not reveals_token(greeting, invite)
         connection = plain
         if use_tls:
-            connection = ssl.create_default_context(cadata=invite.ca).wrap_socket(plain, server_hostname=SERVER_NAME)
+            context = ssl.create_default_context()
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+            connection = context.wrap_socket(plain)
         with connection:
             connection.sendall(request)
             return read_until_closed(connection)
@@ -82,16 +85,16 @@ def login(user=None, password=None):
 @pytest.mark.extended
 def test_nothing_is_readable_or_writable_without_the_invite(job_server):
     invite = job_server.invite
-    attack = b"SUB > 1\r\nPUB weights 5\r\nzeros\r\nPING\r\nEND\r\n"
+    attack = b"SUB geartrain.> 1\r\nPUB geartrain.owner.weights 5\r\nzeros\r\nPING\r\nEND\r\n"
 
     async def count_accepted(request, use_tls):
         node = await connect(invite, name="node")
         try:
-            subscription = await node.subscribe("weights")
-            await node.publish("weights", b"first")
+            subscription = await node.subscribe("geartrain.owner.weights")
+            await node.publish("geartrain.owner.weights", b"first")
             await subscription.next_msg(60)
             reply = talk_to_server(invite, request, use_tls=use_tls)
-            await node.publish("weights", b"last")
+            await node.publish("geartrain.owner.weights", b"last")
             written = (await subscription.next_msg(60)).data.count(b"zeros")
             return reply.count(b"zeros"), written
         finally:
@@ -105,27 +108,86 @@ def test_nothing_is_readable_or_writable_without_the_invite(job_server):
     assert not reveals_token(job_server.log_path.read_bytes(), invite)
 
 
-GUEST = """users: [
-    {{ user: "{user}", password: "{token}" }}
-    {{ user: guest, password: guest,
-       permissions: {{ publish: ["geartrain.guest.node.>", "geartrain.guest.chunks.>"] }} }}
-]"""
+def delivered(server, invite, subjects):
+    """Return the subjects on which a client that ignores all rules can reach others."""
+
+    async def publish():
+        listener = await connect(server.invite, name="listener")
+        try:
+            subscription = await listener.subscribe("geartrain.>")
+            await listener.publish("geartrain.owner.ready", b"")
+            await subscription.next_msg(60)
+            messages = "".join(f"PUB {name} 0\r\n\r\n" for name in subjects)
+            talk_to_server(invite, login(invite.user, invite.token) + f"{messages}END\r\n".encode())
+            await listener.publish("geartrain.owner.end", b"")
+            heard = []
+            while (message := await subscription.next_msg(60)).subject != "geartrain.owner.end":
+                heard.append(message.subject)
+            return heard
+        finally:
+            await listener.abort()
+
+    return asyncio.run(publish())
 
 
 @pytest.mark.extended
-def test_permissions_can_keep_a_user_from_speaking_as_the_main_node(tmp_path, monkeypatch):
-    config = server_module._CONFIG.replace('user: "{user}", password: "{token}"', GUEST)
-    monkeypatch.setattr(server_module, "_CONFIG", config)
-    with start_server(tmp_path) as server, ExitStack() as stack:
-        guest = replace(server.invite, user="guest", token="guest")
-        (main,) = join(stack, server.invite, "a")
+def test_default_invite_cannot_launch_or_speak_for_others(job_server):
+    guest = job_server.add_invite("guest")
+    helping = [subject("guest", *tokens) for tokens in [("node", "a"), ("chunks", "a", 0), ("machine", "guest")]]
+    launching = [subject("guest", *tokens) for tokens in [("job",), ("file", "b"), ("main", "a"), ("main", "a", 0)]]
+    posing = [name.replace("guest", "owner", 1) for name in helping + launching]
+    assert delivered(job_server, guest, [*helping, *launching, *posing, subject("guest", "machine", "b")]) == helping
+    with pytest.raises(ConfigurationError, match="--launch"):
+        gt.train("digits", steps=1, join=guest.encode(), main=True)
+
+    launcher = job_server.add_invite("guest", can_launch=True)
+    assert delivered(job_server, launcher, [*launching, *posing]) == launching
+
+
+@pytest.mark.extended
+def test_default_invite_cannot_pose_as_the_main_node(job_server):
+    guest = job_server.add_invite("guest")
+    with ExitStack() as stack:
         (node,) = join(stack, guest, "b", role="node")
-        impostor = stack.enter_context(closing(Client(guest, "c", "main")))
-        for client in (impostor, main, node):
-            client.set_heartbeat(lambda: b"alive")
-        assert start_transfer(main, node, 100_000)()
-        wait_until(lambda: heard(main, "node") and heard(node) and b"Publish Violation" in server.log_path.read_bytes())
-        assert set(heard(node)) == {"a"}
+        (impostor,) = join(stack, guest, ["main1"])
+        impostor.set_heartbeat(lambda: b"forged")
+        state = node.channel("state", ["main1", "b"]).receive(0, 0, 100)
+        impostor.channel("state", ["main1", "b"]).send(1, 0, b"forged")
+        wait_until(lambda: job_server.log_path.read_bytes().count(b"Publish Violation") > 1)
+        header = ChunkHeader(FrameKind.DATA, 0, wire_id("main1"), wire_id("state"), size=6)
+        name = subject("guest", "chunks", wire_id("b").hex(), 0)
+        on_raw_connection(guest, lambda connection: connection.publish(name, header.pack(b"forged")))
+
+        (main,) = join(stack, job_server.invite, ["main1"])
+        main.set_heartbeat(lambda: b"real")
+        main.channel("state", ["main1", "b"]).send(1, 0, b"real")
+        assert bytes(state.result(60)) == b"real"
+        impostor.close()
+        assert wait_until(lambda: heard(node)) == {"main1": b"real"}
+
+
+@pytest.mark.extended
+def test_revoked_invite_is_disconnected_and_no_other(job_server):
+    revoked = job_server.add_invite("revoked", can_launch=True)
+    other = job_server.add_invite("other")
+
+    async def revoke():
+        first = await connect(revoked, name="revoked")
+        second = await connect(other, name="other")  # it would not reconnect
+        try:
+            job_server.revoke("revoked")
+            while first.is_connected:
+                await asyncio.sleep(0.01)
+            await second.flush()
+        finally:
+            await first.abort()
+            await second.abort()
+
+    asyncio.run(revoke())
+    assert delivered(job_server, revoked, [subject("revoked", "job")]) == []
+    job_server.add_invite("revoked")  # the name gets a new secret
+    with pytest.raises(InviteRevokedError):
+        asyncio.run(connect(revoked, name="revoked"))
 
 
 @pytest.mark.extended
@@ -185,7 +247,16 @@ def test_mistyped_invite_is_not_quoted(text):
 
 @pytest.mark.parametrize(
     "command",
-    ["{}", "status x {}", "train --task {}", "train --config {}", "train --steps {}", "serve --out x --address {}"],
+    [
+        "{}",
+        "status x {}",
+        "train --task {}",
+        "train --config {}",
+        "train --steps {}",
+        "serve --address {}",
+        "invite {}",
+        "run {}",
+    ],
 )
 def test_invite_in_the_wrong_place_is_not_quoted(command, capsys, workdir):
     with pytest.raises(SystemExit) as raised:

@@ -11,7 +11,6 @@ from unittest.mock import MagicMock
 import pytest
 
 import geartrain as gt
-from geartrain.cli.commands import serve
 from geartrain.common.errors import RunError
 from geartrain.common.job_record import JobPhase, JobRecord, JobSpec, Member
 from geartrain.elastic import observer
@@ -100,32 +99,10 @@ def test_failed_node_is_listed_until_its_machine_joins_again():
     assert [node.state for node in summarize(record, alive=record.members).nodes] == ["training"] * 3
 
 
-def test_each_change_is_reported_once():
-    before = summarize()
-    assert before.changes_since(before) == []
-    record = RECORD.with_event("joined", LAPTOP, NOW).with_event("failed", LAPTOP, NOW)
-    joined, failed, finished = summarize(record.replace(phase=JobPhase.FINISHED)).changes_since(before)
-    assert str(record.events[1]) in joined
-    assert str(record.events[2]) in failed
-    assert str(record.step) in finished
-    assert len(summarize(is_main_running=False).changes_since(before)) == 1
-
-
-@pytest.mark.parametrize("is_resumed", [False, True])
-def test_serve_prints_new_events_and_outlives_a_fault_in_reporting(is_resumed, monkeypatch, capsys):
-    server = MagicMock(is_resumed=is_resumed)
-    server.__enter__.return_value = server
-    server.invite.address = "host:1"
-    record = RECORD.with_event("joined", VM, NOW)
-    job_observer = MagicMock()
-    job_observer.poll.side_effect = [None, summarize(), summarize(record), summarize(record), KeyError()]
-    monkeypatch.setattr(gt, "serve", MagicMock(return_value=server))
-    monkeypatch.setattr(observer, "JobObserver", MagicMock(return_value=job_observer))
-    monkeypatch.setattr(serve, "_POLL_SECONDS", 0)
-    serve.serve("host:1", "job")
-    server.wait.assert_called_once()
-    printed = capsys.readouterr().out
-    assert [printed.count(str(event)) for event in record.events] == [0 if is_resumed else 1, 1]
+def test_machines_outside_the_job_are_listed_after_its_nodes():
+    before = [(node.name, node.state) for node in summarize().nodes]
+    status = summarize().with_machines({"vm": "starting", "spare": "idle", "attic": "offline"})
+    assert [(node.name, node.state) for node in status.nodes] == [*before, ("attic", "offline"), ("spare", "idle")]
 
 
 def test_names_cannot_control_the_terminal():
@@ -138,7 +115,7 @@ def test_names_cannot_control_the_terminal():
 def test_unreachable_server_is_named(job_server, monkeypatch):
     monkeypatch.setattr(observer, "_UNREACHABLE_SECONDS", 0.2)
     job_server.stop()
-    with pytest.raises(RunError, match=job_server.listen_address):
+    with pytest.raises(RunError, match=job_server.invite.address):
         gt.status(job_server.invite_path)
 
 

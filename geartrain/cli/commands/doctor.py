@@ -27,7 +27,7 @@ HELP_EPILOG = (
     "torchrun --nnodes 2 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint node-0 -m geartrain doctor\n\n"
     "srun --ntasks-per-node 1 geartrain doctor\n\n"
     "geartrain doctor --cluster-out lab.toml\n\n"
-    "geartrain doctor --train --join job/invite"
+    "geartrain doctor --train --join invite.txt"
 )
 
 
