@@ -27,7 +27,7 @@ from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import wrap_write_errors, write_private_file
 from geartrain.elastic.connection import subject
 from geartrain.elastic.credentials import Credentials, PoolUser, create_credentials
-from geartrain.elastic.invite import OWNER, Invite, check_user_name, split_address
+from geartrain.elastic.invite import INVITE_PREFIX, OWNER, Invite, check_user_name, split_address
 from geartrain.elastic.nats_program import install_nats_server
 
 POOL_VARIABLE = "GEARTRAIN_POOL"
@@ -379,7 +379,7 @@ def _parse_address(address: str) -> tuple[str, int]:
     """Return the host and the port, or 0 if there is none."""
     has_port = ":" in address.rpartition("]")[2]
     host, port = split_address(address if has_port else f"{address}:0")
-    if host in (_ALL_INTERFACES, "[::]"):
+    if host in (_ALL_INTERFACES, "[::]") or host.startswith(INVITE_PREFIX):
         raise ConfigurationError(
             "other machines cannot connect to {}\n  set {} to the name or IP address at which they reach this one",
             host,

@@ -3,17 +3,16 @@
 import json
 import runpy
 import shlex
-import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, chdir
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load_file
 
 from tests.docs.pages import PAGES, find_examples
+from tests.elastic.pool.machines import Machines
 from tests.job_server import require_nats_server
 from tests.tasks.chats import CHAT_MODEL
 
@@ -41,31 +40,14 @@ def machines(workdir, monkeypatch):
 
 
 def train_on_both(machines):
-    commands = []
-    for example in EXAMPLES:
-        if example.kind == "command":
-            source = example.source.replace("192.168.1.20:4333", "127.0.0.1:0")
-            commands.append([sys.executable, "-m", *shlex.split(source)])
-    serve, main, other, status = commands
-
-    with ExitStack() as stack:
-
-        def start(command, **options):
-            process = stack.enter_context(subprocess.Popen(command, **options))
-            stack.callback(process.kill)
-            return process
-
-        assert start(serve, stdout=subprocess.PIPE).stdout.readline()
-        (machines[1] / "job").mkdir()
-        for name in ("chats.jsonl", "job.toml", "job/invite"):
-            shutil.copy(name, machines[1] / name)
-        nodes = [start(main, cwd=machines[0]), start(other, cwd=machines[1])]
-        assert [node.wait() for node in nodes] == [0, 0]
-        subprocess.run(status, check=True)
-    assert not list(machines[1].glob("runs/chat/checkpoints/step-*"))
-
-    first, second = (load_file(folder / "runs/chat/model/adapter_model.safetensors") for folder in machines)
-    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    commands = [shlex.split(example.source)[1:] for example in EXAMPLES if example.kind == "command"]
+    invite, join, train, status = commands
+    with Machines(machines[0].parent) as pool:
+        printed = pool.run("first", *invite, "--address", "127.0.0.1:0").invite
+        pool.start("second", *join[:-1], printed).wait_for("Connected")
+        assert "2 machines" in pool.run("first", *train).output
+        pool.run("first", *status)
+    assert list(machines[1].iterdir()) == []
 
 
 def save_tiny_model(machines):
@@ -84,9 +66,8 @@ def save_tiny_model(machines):
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     torch.manual_seed(0)
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=len(tokenizer), **sizes))
-    for folder in machines:
-        tokenizer.save_pretrained(folder / CHAT_MODEL)
-        model.save_pretrained(folder / CHAT_MODEL)
+    tokenizer.save_pretrained(machines[0] / CHAT_MODEL)
+    model.save_pretrained(machines[0] / CHAT_MODEL)
     return model
 
 

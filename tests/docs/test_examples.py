@@ -31,7 +31,7 @@ EXCEPTIONS = [
     ("README.md", "geartrain compare", "research/lesson.md runs it"),
     (
         "README.md",
-        ("geartrain serve", "geartrain train", "geartrain status"),
+        ("geartrain invite", "geartrain join", "geartrain run", "geartrain train"),
         "needs several nodes and a download; test_chat_page.py runs such a job",
     ),
     ("start/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
@@ -60,6 +60,7 @@ EXCEPTIONS = [
     ("start/chat.md", "", "needs two nodes; test_chat_page.py runs it"),
     ("train/elastic.md", "", "needs several nodes; test_elastic_page.py runs it"),
     ("train/operations.md", "", "needs Docker and systemd; test_elastic_page.py runs its commands without them"),
+    ("reference/security.md", "join_as_trainer.sh", "creates an account"),
     ("train/large-models.md", "torchrun --nnodes 3", "needs three nodes with GPUs, and downloads a model"),
     ("train/clusters.md", "slow_link.sh", "tests/trainer/run/test_slow_link.py runs it, and counts its bytes"),
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),

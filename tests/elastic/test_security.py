@@ -38,7 +38,7 @@ MISTYPED = {
     "without its first letter": LINE[1:],
     "without its end": LINE[:-9],
     "only its end": LINE[-90:],
-    "with a gap": LINE[:40] + LINE[41:],
+    "with a gap": LINE[:12] + LINE[13:],
     "in quotes": f"'{LINE}'",
     "wrapped": "\n".join(textwrap.wrap(LINE[3:], 79, break_on_hyphens=False)),
 }

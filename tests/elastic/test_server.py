@@ -55,7 +55,7 @@ def install_program(tmp_path, monkeypatch):
 
 @pytest.fixture
 def release(install_program, monkeypatch):
-    """A web server with a release for every system, whose checksum is pinned. Yields the paths that it was asked for."""
+    """A web server with a release whose checksum is pinned. Yields the paths that it was asked for."""
     program = b"#!/bin/sh\necho nats-server: v2.14.5\n"
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -102,8 +103,8 @@ class ScriptProcesses:
                     start_new_session=True,
                 )
                 self._workers.append(worker)
-                group = f"-{worker.pid}"
-                self._watchdogs.enter_context(run_when_orphaned(f"kill -TERM {group} && sleep 5; kill -KILL {group}"))
+            arguments = [sys.executable, "-P", "-m", __name__, self._id, *(str(worker.pid) for worker in self._workers)]
+            self._watchdogs.enter_context(run_when_orphaned(f"exec {shlex.join(arguments)}"))
         except (OSError, ValueError) as error:
             self.kill()
             raise ConfigurationError("cannot start {}: {}", command[0], getattr(error, "strerror", error)) from None
@@ -138,10 +139,7 @@ class ScriptProcesses:
     def kill(self) -> None:
         """Kill the workers and everything that they have started."""
         self.send_signal(signal.SIGKILL)
-        for process in psutil.process_iter():
-            with suppress(psutil.Error, OSError):
-                if process.environ().get(_OWNER_VARIABLE) == self._id:
-                    process.kill()
+        _kill_descendants(self._id)
         for worker in self._workers:
             worker.wait()
         self.release()
@@ -153,6 +151,28 @@ class ScriptProcesses:
     def _signal_workers(self, signum: int) -> None:
         for worker in self._workers:
             worker.send_signal(signum)
+
+
+def _kill_descendants(script_id: str) -> None:
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            if process.environ().get(_OWNER_VARIABLE) == script_id:
+                process.kill()
+
+
+def _end_orphans(script_id: str, pids: Sequence[int]) -> None:
+    """Let the workers of a process that has died save and leave, and then kill what is left."""
+    workers = []
+    for pid in pids:
+        with suppress(psutil.Error):
+            workers.append(psutil.Process(pid))
+            workers[-1].terminate()
+    deadline = time.monotonic() + 6 * _GRACE_SECONDS
+    for worker in workers:
+        with suppress(psutil.Error):
+            while worker.status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
+                time.sleep(0.1)
+    _kill_descendants(script_id)
 
 
 def _worker_variables(num_workers: int, run_id: str) -> list[dict[str, str]]:
@@ -167,3 +187,7 @@ def _worker_variables(num_workers: int, run_id: str) -> list[dict[str, str]]:
         variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
         workers.append(variables)
     return workers
+
+
+if __name__ == "__main__":
+    _end_orphans(sys.argv[1], [int(pid) for pid in sys.argv[2:]])
