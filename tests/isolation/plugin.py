@@ -26,6 +26,9 @@ _CACHE_PREFIXES = ("HF_", "TORCH_HOME", "XDG_")
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    pool = tempfile.mkdtemp(prefix="geartrain-pool-")  # never the user's own
+    config.add_cleanup(lambda: shutil.rmtree(pool, ignore_errors=True))
+    os.environ["GEARTRAIN_POOL"] = pool
     if config.getoption("tier") != "quick":
         # Keep model traces out of the user's cache. File names encode their inputs, so none can be stale.
         os.environ["XDG_CACHE_HOME"] = str(Path(tempfile.gettempdir()) / f"geartrain-tests-{os.getuid()}")

@@ -126,7 +126,12 @@ class FileSelection:
     def _add_argument(self, argument: str) -> str:
         """Add what an argument names, and return it with the paths of other machines."""
         words = [argument] if os.path.exists(self._folder / argument) else _SEPARATORS.split(argument)
-        return "".join(self._add_word(word) for word in words)
+        for index in range(0, len(words), 2):
+            separator = words[index + 1] if index + 1 < len(words) else ""
+            is_key = separator == "=" or (separator == ":" and os.path.isdir(self._folder / words[index]))
+            if not is_key:
+                words[index] = self._add_word(words[index])
+        return "".join(words)
 
     def _add_word(self, word: str) -> str:
         path = Path(os.path.normpath(self._folder / os.path.expanduser(word)))
