@@ -105,7 +105,7 @@ class JobServer:
     def __init__(self, folder: str | os.PathLike[str] | None = None, min_nodes: int = 1) -> None:
         require_posix("the server of a pool")
         if folder is not None and "://" in os.fspath(folder):
-            raise ConfigurationError("the server needs a local folder, but {} is a URL", Option("folder"))
+            raise ConfigurationError("the server needs a local folder, but {!r} is a URL", os.fspath(folder))
         self._folder = (pool_folder() if folder is None else Path(folder).expanduser().absolute()) / "server"
         self._credentials_path = self._folder / "credentials.json"
         self._process_path = self._folder / "process.json"

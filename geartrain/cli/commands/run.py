@@ -118,8 +118,10 @@ def _launch(request: RunRequest, *, resume: bool) -> int:
 
 
 def _check_command(command: list[str]) -> None:
+    from geartrain.elastic.script_environment import END_FILE_VARIABLE
+
     program = command[0]
-    if "GEARTRAIN_END_FILE" in os.environ:
+    if END_FILE_VARIABLE in os.environ:
         raise ConfigurationError("this command is already part of a job on the pool, and cannot start another")
     if program.endswith(".py"):
         if not os.path.isfile(program):

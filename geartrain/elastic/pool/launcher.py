@@ -30,7 +30,7 @@ from geartrain.elastic.pool.script import ScriptProcesses, default_num_workers, 
 from geartrain.elastic.pool.selection import FileSelection
 from geartrain.elastic.pool.speedup import SpeedupMeter
 from geartrain.elastic.protocol import random_id
-from geartrain.elastic.script_environment import script_environment
+from geartrain.elastic.script_environment import RESUME_VARIABLE, script_environment
 from geartrain.elastic.server import pool_folder
 
 _OFFER_SECONDS = 0.2
@@ -183,7 +183,7 @@ class Launcher:
         files = self._manifest.files
         if self._machines:
             size = format_size(sum(content.size for content in files.values()))
-            self._say(f"starting on {', '.join(sorted(self._machines))} too, with {len(files)} file(s) ({size})")
+            self._say(f"starting here and on {', '.join(sorted(self._machines))}, with {len(files)} file(s) ({size})")
         else:
             self._say("starting alone; machines that run `geartrain join` can come in at any time")
         if self._selection.secrets:
@@ -198,7 +198,7 @@ class Launcher:
         environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
         environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
         if resume:
-            environment["GEARTRAIN_RESUME"] = "1"
+            environment[RESUME_VARIABLE] = "1"
         script = ScriptProcesses(command, environment, self._request.num_workers or default_num_workers(command))
         with ExitStack() as cleanup:
             cleanup.callback(script.release)

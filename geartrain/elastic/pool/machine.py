@@ -26,7 +26,7 @@ from geartrain.elastic.invite import Invite, InviteRevokedError
 from geartrain.elastic.pool.files import FileCache, remove_unused, unpack
 from geartrain.elastic.pool.messages import JobOffer, MachineReport, Manifest
 from geartrain.elastic.pool.script import ScriptProcesses, default_num_workers, find_python
-from geartrain.elastic.script_environment import script_environment
+from geartrain.elastic.script_environment import RESUME_VARIABLE, script_environment
 from geartrain.elastic.server import pool_folder
 
 FIRST_BACKOFF_SECONDS = 5.0
@@ -250,7 +250,7 @@ class Machine:
         environment.update(GEARTRAIN_JOIN=str(self._folder / "invite"), PYTHONUNBUFFERED="1", PWD=str(folder))
         environment["GEARTRAIN_HELPER"] = "1"
         environment.pop("GEARTRAIN_MAIN", None)
-        environment.pop("GEARTRAIN_RESUME", None)
+        environment.pop(RESUME_VARIABLE, None)
 
         log_path = self._folder / "node.log"
         num_workers = self._num_workers or default_num_workers(command)
