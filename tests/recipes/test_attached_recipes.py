@@ -55,7 +55,7 @@ REFERENCES = {
     "local_sgd:period=1": average_after_step,
     "dasgd:period=1,delay=0,local_weight=0": average_after_step,
     "daso:period=1,delay=0": average_after_step,
-    "dreamddp:period=1,schedule=waited": average_after_step,
+    "dreamddp:period=1": average_after_step,
     "sparta:density=1": average_after_step,
     "kaldi_ng_sgd:period=1,natural_gradient=false": average_after_step,
     "gossipfl:density=1": average_after_step,

@@ -40,8 +40,9 @@ def plain(gradients, optimizer=1.0):
         ("dasgd", "fresh", 1, 2),
         ("dasgd:merge=displacement", "fresh", 1, 3),
         ("daso", "kept", 1, 2),
-        ("dreamddp:period=1", "fresh", 1, 2),
-        ("dreamddp", "fresh", 1, 3),  # and what is timed
+        ("dreamddp", "fresh", 1, 0),
+        ("dreamddp:order=average_first", "fresh", 1, 1),  # what is timed
+        ("dreamddp:period=1,local_weight=0.5", "fresh", 1, 2),
         ("diloco", "fresh", 1, 3),  # and the outer momentum
         ("streaming_diloco", "fresh", 1, 3),
         ("pipe_sgd", "fresh", 1, 2),  # two sums

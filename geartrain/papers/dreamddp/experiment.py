@@ -39,7 +39,7 @@ RECIPE = PaperRecipe(
         "ASC-WFBP": Method("mg_wfbp", one_worker_suffices=True),
     },
     target=3.8,  # Exact training reaches 3.75 bits per byte before its learning rate decays.
-    sources=Sources(baselines="the authors' code", figures="the abstract; table 1 and figure 12, second-hand"),
+    sources=Sources(baselines="the authors' code", figures="the paper's table 1 and figure 12"),
 )
 
 

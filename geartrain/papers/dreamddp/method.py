@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal
 
@@ -15,17 +15,22 @@ from geartrain.comm.exchange.rounds import FlatChannel
 from geartrain.common.compute_accounting import untimed
 from geartrain.compare.conformance.claims import Equivalence
 from geartrain.compare.conformance.local_claims import LocalSGDClaims
+from geartrain.core.gradients.backward import step_optimizer
+from geartrain.core.hooks import TaskLoop
 from geartrain.core.membership import Members
+from geartrain.core.optim.optimizer_step import blocked_overlap_warnings
 from geartrain.core.options.fields import Count
 from geartrain.core.strategy import Paper, Requirements
-from geartrain.core.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
+from geartrain.core.strategy_api import Context, NoOpHooks, StepHooks, Task, TrainingLoop
+from geartrain.core.task.parameter_watch import strategy_writes
 from geartrain.papers.dreamddp.layer_schedule import (
     Buckets,
     even_schedule,
     interpolate_all_reduce_time,
     search_schedule,
 )
-from geartrain.papers.shared.deferred_update_cost import bucket_parameters_by_module
+from geartrain.papers.dreamddp.mean_fragment import MeanFragment
+from geartrain.papers.shared.deferred_update_cost import bucket_optimizer_step_time, bucket_parameters_by_module
 from geartrain.papers.shared.own_schedule import ScheduledLocalSGD
 from geartrain.papers.shared.parameter_order import parameters_per_module
 from geartrain.simulator.costs import local_sgd as cost
@@ -42,11 +47,9 @@ from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 class DreamDDP(ScheduledLocalSGD):
     """Local SGD that averages some layers in each step, so that every layer is averaged once in `period` steps.
 
-        backward of step t, for each layer l scheduled for this step:
-            avg_l <- sum_j p_j * w_j,l          begins as soon as the layer's gradients are ready
-        after backward:
-            wait;  w_i,l <- avg_l
-            w_i <- w_i - lr * g_i               every layer, with the task's optimizer
+        for each layer l, as soon as backward has computed its gradient:
+            w_i,l <- w_i,l - lr * g_i,l         with the task's optimizer
+            w_i,l <- sum_j p_j * w_j,l          if l is scheduled for this step; overlaps with the rest of backward
 
     Here g_i is the gradient of worker i, and p_j worker j's fraction of the samples.
 
@@ -58,21 +61,28 @@ class DreamDDP(ScheduledLocalSGD):
     `warmup`. Each average of a layer is an outer step. `fragments`, `delay`, `merge` and the options for clients are
     refused.
 
-    Differs from the paper: a layer (a module with parameters of its own) is sent as one message and from a copy,
-    whereas the authors send each tensor separately and in place; neighboring layers are sent together if latency is
-    high, as between distant sites; times are measured in the run and not before it; dynamic programming replaces the
+    A layer can be updated during backward only if the update does not need all gradients. With `max_grad_norm`, with
+    float16 and in your own loop it does, so layers are averaged after the step, without overlap. Give
+    `order=average_first` there.
+
+    Differs from the paper: a layer (a module with parameters of its own) is sent as one message, which takes the place
+    of its gradients, whereas the authors send each tensor separately; neighboring layers are sent together if latency
+    is high, as between distant sites; times are measured in the run and not before it; dynamic programming replaces the
     exponential search, and may resolve near ties differently; workers are weighted by their samples. After the last
     step the models are averaged once more. A step without layers of its own is filled too; the authors leave it idle.
 
     Args:
         period: number of steps within which every layer is averaged, 1 or more; 10 in the authors' scripts.
         schedule: "searched": minimizes waiting, based on measured times; "filled": the same, with extra averages where
-            the network would be idle; "even": the same number of layers in each step, without measuring; "waited": the
-            same, but averaged after the optimizer's step, without overlap.
+            the network would be idle; "even": the same number of layers in each step, without measuring.
+        order: "step_first": update a layer and then average it, as in the paper's Algorithm 1. "average_first": average
+            it during backward and then apply the worker's own update, as in the authors' code. That overlaps in any
+            loop, but the replicas of a layer never become equal.
 
     Costs, per worker and `period` steps, for M bytes of parameters: one all-reduce of each layer, which on a ring of W
     workers is 2 M (W - 1)/W bytes in 2 (W - 1) messages for each layer, plus extra all-reduces where the network is
-    idle. Memory: two float32 copies of the model, and a third while it is timed.
+    idle. Memory: no copy of the model, only the messages of one step. A codec, an aggregator, an outer optimizer or a
+    `local_weight` needs two float32 copies.
 
         round = period * t_c + non-overlapped all-reduce time,    t_c: compute time of a step
 
@@ -95,7 +105,7 @@ class DreamDDP(ScheduledLocalSGD):
         authors="Zhenheng Tang and others",
         year=2025,
         venue="MLSys 2026, arXiv 2502.11058",
-        section="abstract, a summary by others, and the authors' code",
+        section="sections 2.4 to 4.4, and the authors' code",
     )
     refused_options: ClassVar[Mapping[str, str]] = {
         "fragments": "its schedule chooses the fragments",
@@ -104,7 +114,8 @@ class DreamDDP(ScheduledLocalSGD):
     }
 
     period: Count = 10
-    schedule: Literal["filled", "searched", "even", "waited"] = "filled"
+    schedule: Literal["filled", "searched", "even"] = "filled"
+    order: Literal["step_first", "average_first"] = "step_first"
 
     @property
     def requirements(self) -> Requirements:
@@ -123,6 +134,22 @@ class DreamDDP(ScheduledLocalSGD):
         if self.is_idle(ctx):
             return NoOpHooks()
         return DreamDDPHooks(self, ctx, loop)
+
+    @property
+    def takes_the_exact_mean(self) -> bool:
+        """Whether a round just replaces the weights with their mean, which needs no shared model."""
+        return self.takes_the_mean and self.is_lossless and not self.local_weight
+
+    def warnings_for_task(self, task: Task) -> tuple[str, ...]:
+        warnings = super().warnings_for_task(task)
+        if self.order == "step_first":
+            warnings += blocked_overlap_warnings(task, "averaging overlaps with backward only with order=average_first")
+        return warnings
+
+    def create_fragments(self, parameters: Sequence[nn.Parameter]) -> dict[int, Fragment]:
+        if self.takes_the_exact_mean:
+            return {0: MeanFragment(parameters)}
+        return super().create_fragments(parameters)
 
     def create_fragment(self, parameters: Sequence[nn.Parameter]) -> Fragment:
         return self.create_fragments(parameters)[0]
@@ -169,9 +196,9 @@ class DreamDDPCostModel(LocalSGDCostModel):
                 accumulates=strategy.num_microbatches > 1,
             )
 
+        numels = [sum(workload.parameters[index].numel for index in layer) for layer in layers]
         schedule = even_schedule(len(layers), strategy.period)
         if strategy.schedules_layers_by_profiling:
-            numels = [sum(workload.parameters[index].numel for index in layer) for layer in layers]
             timed = {numel: [layer] for layer, numel in enumerate(numels)}  # the sizes that training measures
             timed[sum(numels)] = list(range(len(layers)))
             costs = [without_overlap([bucket]) for bucket in timed.values()]
@@ -182,17 +209,33 @@ class DreamDDPCostModel(LocalSGDCostModel):
             )
 
         total = without_overlap([bucket for buckets in schedule for bucket in buckets], strategy.period)
-        exposed = total.exposed_communication
-        if strategy.schedule != "waited":
-            exposed = 0.0
+        exposed = 0.0
+        for buckets in schedule:
+            start_times = []
+            updates = 0.0  # the seconds by which the optimizer has delayed backward
+            for bucket in buckets:
+                if strategy.order == "step_first":
+                    indices = [index for layer in bucket for index in layers[layer]]
+                    updates += bucket_optimizer_step_time(indices, workload, placement, compute_model)
+                start_times.append(updates + max(ready[layer] for layer in bucket))
+            durations = [without_overlap([bucket]).exposed_communication for bucket in buckets]
+            end_time = cost_terms.queued_transfers_finish_time(start_times, durations)
+            compute_end = compute.forward_backward
+            if strategy.order == "step_first":  # the update of the other layers hides transfers too
+                compute_end += max(compute.update, updates)
+            exposed += max(0.0, end_time - compute_end) / strategy.period
+
+        temporary_numel = 0
+        if strategy.schedules_layers_by_profiling:  # an exchange of the whole model is timed
+            temporary_numel = workload.num_parameters
+        elif strategy.takes_the_exact_mean:
             for buckets in schedule:
-                start_times = [max(ready[layer] for layer in bucket) for bucket in buckets]
-                durations = [without_overlap([bucket]).exposed_communication for bucket in buckets]
-                end_time = cost_terms.queued_transfers_finish_time(start_times, durations)
-                exposed += max(0.0, end_time - compute.forward_backward) / strategy.period
+                temporary_numel = max(temporary_numel, sum(numels[layer] for bucket in buckets for layer in bucket))
+        extra_element_size = max(4, workload.element_size)
+        if strategy.order == "step_first":  # their gradients are gone by then
+            extra_element_size -= workload.element_size
         memory = dict(without_overlap(_distinct_buckets(schedule)).memory)
-        if strategy.schedules_layers_by_profiling:
-            memory["averaging"] += max(4, workload.element_size) * workload.num_parameters
+        memory["averaging"] = memory.get("averaging", 0) + extra_element_size * temporary_numel
         return replace(
             total,
             exposed_communication=exposed,
@@ -207,10 +250,9 @@ class DreamDDPClaims(LocalSGDClaims):
     """The results that `dreamddp` must reproduce."""
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        waited = DreamDDP(period=1, schedule="waited")
         return (
-            Equivalence(waited, "close", DDP(), needs_linear_optimizer=True),
-            Equivalence(waited, "equals", LocalSGD(period=1)),
+            Equivalence(DreamDDP(period=1), "close", DDP(), needs_linear_optimizer=True),
+            Equivalence(DreamDDP(period=1), "close", LocalSGD(period=1), needs_linear_optimizer=True),
             Equivalence(DreamDDP(period=1), "equals", DreamDDP(period=1, schedule="even")),
         )
 
@@ -233,9 +275,11 @@ class DreamDDPHooks(LocalSGDHooks):
         self._schedule: list[Buckets] | None = None  # None until the times have been measured
         if not strategy.schedules_layers_by_profiling or ctx.num_workers == 1:
             self._schedule = even_schedule(len(self._layers), strategy.period)
+        self._steps_first = strategy.order == "step_first"
+        self._steps_in_backward = self._steps_first and isinstance(loop, TaskLoop) and not loop.needs_all_gradients()
+        self._overlaps = self._steps_in_backward or not self._steps_first
         super().__init__(strategy, ctx, loop)
         self._workers = Members(group=ctx.workers, nodes=tuple(ctx.nodes[: ctx.num_workers]))
-        self._blocking = strategy.schedule == "waited"
         self._ready_times: dict[int, float] = {}  # when each layer had all its gradients in the profiling step
 
         # The state of the current step, in which a user's loop may run several backward passes.
@@ -253,7 +297,7 @@ class DreamDDPHooks(LocalSGDHooks):
         return {bucket[0]: self._strategy.create_fragment(self._parameters_of(bucket)) for bucket in buckets}
 
     def _create_channel(self, messages: dict[int, FlatTensors]) -> FlatChannel:
-        return FlatChannel(self._strategy, self._ctx, messages, background=self._strategy.schedule != "waited")
+        return FlatChannel(self._strategy, self._ctx, messages, background=self._overlaps)
 
     def _phase_that_starts(self) -> int | None:
         return None  # rounds start in backward instead
@@ -266,6 +310,13 @@ class DreamDDPHooks(LocalSGDHooks):
         position = self._step - self._strategy.warmup
         if self._schedule is not None and position >= 0:
             self._unsent = list(self._schedule[position % self._strategy.period])
+        if self._counts_step_early:
+            super().after_backward()
+
+    @property
+    def _counts_step_early(self) -> bool:
+        """Whether rounds that start during backward contain this step, so that their weights must count its samples."""
+        return self._steps_in_backward and self._step >= self._strategy.warmup
 
     @property
     def _is_profiling_step(self) -> bool:
@@ -279,58 +330,89 @@ class DreamDDPHooks(LocalSGDHooks):
             self._begin_step()
         layer = self._layer_of[parameter]
         self._missing_gradients[layer] -= 1
-        if self._missing_gradients[layer] or self._blocking:
+        if self._missing_gradients[layer] or not self._overlaps:
             return
         if self._is_profiling_step and parameter.grad is not None:
             self._ready_times[layer] = self._synchronize_and_read_clock(parameter.grad)
         # Collectives must start in the same order on all workers, whichever layers each of them used, so a
         # bucket that is ready waits for those before it.
         while self._unsent and not any(self._missing_gradients[layer] for layer in self._unsent[0]):
-            self._start_next_bucket()
+            if self._steps_in_backward:
+                self._step_layers(self._unsent[0])
+                self._start_next_bucket(self._step + 1)
+            else:
+                self._start_next_bucket(self._step)
+
+    def _step_layers(self, bucket: Sequence[int]) -> None:
+        """Update these layers and free their gradients, so that the step of the other layers skips them."""
+        parameters = self._parameters_of(bucket)
+        stepped = set(parameters)
+        hidden = {parameter: parameter.grad for parameter in self._parameters if parameter not in stepped}
+        for parameter in hidden:
+            parameter.grad = None
+        with strategy_writes(parameters):
+            step_optimizer(self._loop.optimizer)
+        for parameter in self._parameters:
+            parameter.grad = hidden.get(parameter)
 
     def after_backward(self) -> None:
         if not self._has_begun:  # no parameter got a gradient on this worker
             self._begin_step()
-        if self._is_profiling_step:
-            schedule = self._measure_and_search_schedule()
-            self._use_schedule(schedule)
-            self._unsent = _distinct_buckets(schedule)  # the first period is local SGD
-        if not self._blocking:
+        if not self._steps_first:
+            if self._is_profiling_step:
+                self._choose_schedule()
             self._complete_exchanges()
-        super().after_backward()
+        if not self._counts_step_early:
+            super().after_backward()
+        if self._steps_first:
+            return
         # If a user's loop has loaded weights, we hear of it only when it steps.
         if self._is_stepping or not (self._is_user_loop and self._depends_on_theta):
             self._merge_buckets()
 
     def before_step(self) -> None:
         self._is_stepping = True  # with a closure, backward is still to come
-        self._merge_buckets()
+        if not self._steps_first:
+            self._merge_buckets()
+
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        if self._steps_in_backward and self._unmerged:
+            step_optimizer(self._loop.optimizer)  # `optimizer_step` would log the norm of the remaining gradients
+        else:
+            optimizer_step()
 
     def after_step(self) -> None:
+        is_profiling_step = self._is_profiling_step
         super().after_step()
         self._has_begun = False
         self._is_stepping = False
-        if self._blocking:
-            self._complete_exchanges()
-            self._merge_buckets()
+        if not self._steps_first:
+            return
+        if isinstance(self._loop, TaskLoop):  # the messages take their place
+            self._loop.release_gradients()
+        if is_profiling_step:
+            self._choose_schedule()
+        self._complete_exchanges()
+        self._merge_buckets()
 
     def finish(self) -> None:
         self._merge_buckets()
         super().finish()
 
-    def _start_next_bucket(self) -> None:
+    def _start_next_bucket(self, num_steps: int) -> None:
+        """Start averaging the next bucket, whose layers have taken `num_steps` steps."""
         key = self._unsent.pop(0)[0]
         progress = self._progress[key]
-        progress.sent_after = self._step
+        progress.sent_after = num_steps
         if not self._depends_on_theta:  # then it needs no message
             self._check_loaded_weights(key)
-        self._fragments[key].pack_changes(lambda: self._ctx.shared_rng(f"dreamddp {self._step}"))
+        self._fragments[key].pack_changes(lambda: self._ctx.shared_rng(f"dreamddp {num_steps}"))
         self._changes.start(key, progress.take_weight(), self._workers)
         self._unmerged.append(key)
 
     def _complete_exchanges(self) -> None:
         while self._unsent:
-            self._start_next_bucket()
+            self._start_next_bucket(self._step)
         self._changes.wait()
 
     def _merge_buckets(self) -> None:
@@ -354,6 +436,11 @@ class DreamDDPHooks(LocalSGDHooks):
             progress.is_stale = is_stale
 
     # --- the search ---------------------------------------------------------------------------------------------------
+
+    def _choose_schedule(self) -> None:
+        schedule = self._measure_and_search_schedule()
+        self._use_schedule(schedule)
+        self._unsent = _distinct_buckets(schedule)  # the first period is local SGD
 
     def _synchronize_and_read_clock(self, tensor: Tensor) -> float:
         """Wait until the device has computed `tensor`, and return the time."""
@@ -381,7 +468,7 @@ class DreamDDPHooks(LocalSGDHooks):
         local_durations = [self._time_exchange([index]) for index in range(num_layers)]
         local_durations.append(self._time_exchange(range(num_layers)))
 
-        # A layer that this worker did not use counts as ready at the end of backward.
+        # A layer that this worker did not use counts as ready at the end of backward. Without overlap, all do.
         first_ready = min(self._ready_times.values(), default=0.0)
         last_ready = max(self._ready_times.values(), default=0.0)
         local_ready = [self._ready_times.get(index, last_ready) - first_ready for index in range(num_layers)]

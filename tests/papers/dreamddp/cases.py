@@ -5,7 +5,7 @@ VARIANTS = {
         "dreamddp:period=2",
         "dreamddp:period=3,schedule=searched",
         "dreamddp:period=3,schedule=even",
-        "dreamddp:period=2,schedule=waited",
+        "dreamddp:period=2,order=average_first",
         "dreamddp:period=2,warmup=1,codec=int8,error_feedback=true",
     ],
 }

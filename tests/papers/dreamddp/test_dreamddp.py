@@ -31,9 +31,9 @@ EXACT = {"rtol": 1e-13, "atol": 1e-13}
 WEIGHTS = (1 / 4, 1 / 8, 1 / 2, 1 / 8)
 
 
-def test_blocking_period_one_equals_synchronous():
+def test_period_one_equals_synchronous():
     task = Quadratic(weights=WEIGHTS, momentum=0.9, decay=0.01)
-    result = history("dreamddp:period=1,schedule=waited", task, 8)
+    result = history("dreamddp:period=1", task, 8)
     ddp = history("ddp", task, 8)
     for actual, other in zip(result.x, ddp.x, strict=True):
         torch.testing.assert_close(actual, other, **EXACT)
@@ -42,14 +42,14 @@ def test_blocking_period_one_equals_synchronous():
 @pytest.mark.parametrize(
     "options", ["codec=int8,error_feedback=true,outer_optimizer=nesterov", "aggregator=median,warmup=2"]
 )
-def test_blocking_period_one_is_local_sgd_with_the_same_options(options):
+def test_period_one_is_local_sgd_with_the_same_options(options):
     task = Quadratic(weights=WEIGHTS, momentum=0.9)
-    result = history(f"dreamddp:period=1,schedule=waited,{options}", task, 6)
+    result = history(f"dreamddp:period=1,{options}", task, 6)
     torch.testing.assert_close(result.x, history(f"local_sgd:period=1,{options}", task, 6).x, **EXACT)
 
 
 def test_outer_step_replaces_the_average_before_the_optimizer_step():
-    run = history("dreamddp:period=1,outer_optimizer=nesterov", Quadratic(weights=WEIGHTS), 5)
+    run = history("dreamddp:period=1,order=average_first,outer_optimizer=nesterov", Quadratic(weights=WEIGHTS), 5)
     theta = run.x[0][0].clone()
     outer = torch.optim.SGD([theta], lr=0.7, momentum=0.9, nesterov=True)
     for t in range(5):
@@ -64,9 +64,9 @@ def test_traffic_with_a_codec_is_that_of_its_cost():
     assert sent_per_step(record, 6, 4) == list(predicted_traffic(strategy, CurveFitTask(), 3))
 
 
-def test_models_are_averaged_before_optimizer_step():
+def test_the_order_of_the_authors_code_averages_before_the_optimizer_step():
     """So the mean follows the mean gradient, each worker's at its own model."""
-    run = history("dreamddp:period=1", Quadratic(weights=WEIGHTS), 6)
+    run = history("dreamddp:period=1,order=average_first", Quadratic(weights=WEIGHTS), 6)
     for t in range(6):
         for worker in range(4):
             expected = run.mean(t) - run.task.rate * run.gradient(worker, t)
@@ -74,7 +74,7 @@ def test_models_are_averaged_before_optimizer_step():
         torch.testing.assert_close(run.mean(t + 1), run.mean(t) - run.task.rate * run.mean_gradient(t), **EXACT)
 
 
-@pytest.mark.parametrize("schedule", ["searched", "even", "waited"])
+@pytest.mark.parametrize("schedule", ["searched", "even", "even,order=average_first"])
 def test_each_period_sends_model_once(schedule):
     """With two workers, a ring sends exactly the tensor size, so two more periods send two more models."""
 
@@ -87,6 +87,52 @@ def test_each_period_sends_model_once(schedule):
     assert sent(10) - sent(4) == 2 * size
 
 
+def algorithm_one(task, steps, workers, batch):
+    """The paper's Algorithm 1 in plain PyTorch, for two layers and a period of 2. Returns each worker's weights."""
+    models = [task.build_model(0) for _ in range(workers)]
+    optimizers = [task.build_optimizer(model) for model in models]
+    loaders = [task.batches(rank, workers, batch, seed=3) for rank in range(workers)]
+    for step in range(steps):
+        shares = []
+        for model, optimizer, loader in zip(models, optimizers, loaders, strict=True):
+            samples = loader.take()
+            shares.append(samples.num_samples / batch)
+            optimizer.zero_grad()
+            task.batch_loss(model, samples).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), task.max_grad_norm or torch.inf)
+            optimizer.step()
+        layer = 2 if step % 2 == 0 else 0
+        with torch.no_grad():
+            for replicas in zip(*(model[layer].parameters() for model in models), strict=True):
+                mean = sum(share * replica for share, replica in zip(shares, replicas, strict=True))
+                for replica in replicas:
+                    replica.copy_(mean)
+    return [[parameter.detach() for parameter in model.parameters()] for model in models]
+
+
+class ClippedCurveFitTask(CurveFitTask):
+    max_grad_norm = 0.05
+
+
+@pytest.mark.parametrize("task", [CurveFitTask(), ClippedCurveFitTask()], ids=["in backward", "after the step"])
+def test_training_follows_the_algorithm_of_the_paper_and_keeps_no_copy(task):
+    def main(ctx):
+        worker = parse("dreamddp:period=2,schedule=even").bind(ctx, task)
+        batches = task.batches(ctx.rank, 3, 8, seed=3)
+        for _ in range(5):
+            worker.step(batches)
+        weights = [parameter.detach().clone() for parameter in worker.model.parameters()]
+        fragments = worker.step_hooks._fragments.values()
+        kept_bytes = sum(tensor.nbytes for fragment in fragments for tensor in fragment.own_tensors())
+        worker.finish()
+        worker.close()
+        return weights, kept_bytes
+
+    results = SIMULATED.run(main, CLUSTER, workers=3).results
+    torch.testing.assert_close(results, [(weights, 0) for weights in algorithm_one(task, 5, 3, 8)])
+    assert len(parse("dreamddp").warnings_for_task(task)) == (task.max_grad_norm is not None)
+
+
 def test_only_scheduled_layers_are_averaged():
     """Of two layers and a period of 2, the last one goes first."""
 
@@ -95,7 +141,8 @@ def test_only_scheduled_layers_are_averaged():
         batches = CurveFitTask().batches(ctx.rank, 3, 9, seed=3)
         seen = []
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with geartrain.attach(model, optimizer, strategy=parse("dreamddp:period=2,schedule=even"), ctx=ctx):
+        strategy = parse("dreamddp:period=2,schedule=even,order=average_first")
+        with geartrain.attach(model, optimizer, strategy=strategy, ctx=ctx):
             for _ in range(4):
                 optimizer.zero_grad()
                 before = [p.detach().clone() for p in model.parameters()]
