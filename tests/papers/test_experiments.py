@@ -52,7 +52,7 @@ ROWS = {
     "dear": (1.2, 1.09, "predicted"),
     "distgnn": (52.3, 1, "simulated"),
     "dpsgd-hybrid": (2.45, 2.88, "simulated"),
-    "dreamddp": (2.5, 2.33, "simulated"),
+    "dreamddp": (2.76, 2.33, "simulated"),
     "dt-fm": (2.03, 1.29, "predicted"),
     "galvatron": (5.45, 5.42, "predicted"),
     "gear-training": (2.96, 2.03, "simulated"),
