@@ -33,5 +33,14 @@ def memory(quick: bool) -> Outputs:
     model = gpu_memory.Model("embedding", width)
     for strategy in (STREAM, DDP):
         with tempfile.TemporaryDirectory() as folder, serve("127.0.0.1:0", Path(folder), min_nodes=2):
-            [measured] = gpu_memory.measure(model, [strategy], invite=str(Path(folder, "invite")))
-        yield ("embedding, elastic job", f"`{strategy}`", f"{measured.device:.2f}", "-", f"{measured.host:.2f}", "-")
+            [measured] = gpu_memory.measure(
+                model, [strategy], invite=str(Path(folder, "invite")), capacity=32 * model.numel
+            )
+        yield (
+            "embedding, elastic job on a small GPU",
+            f"`{strategy}`",
+            f"{measured.device:.2f}",
+            "-",
+            f"{measured.host:.2f}",
+            "-",
+        )

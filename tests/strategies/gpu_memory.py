@@ -17,6 +17,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
+from tests.fake_cuda import memory
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
 
 NUM_LAYERS = 30
@@ -67,13 +68,15 @@ def _peak(model, module, strategy, ctx):
     return Usage(torch.cuda.max_memory_allocated() / model.numel, pinned / model.numel)
 
 
-def measure(model, strategies, *, invite=None, shards=1):
+def measure(model, strategies, *, invite=None, shards=1, capacity=memory.CAPACITY):
     """Return each strategy's extra device memory and its pinned memory, on the first of two replicas.
 
-    With an `invite`, the replicas are the nodes of an elastic job, which runs one strategy.
+    With an `invite`, the replicas are the nodes of an elastic job, which runs one strategy. It offloads only if the
+    `capacity` of a GPU, in bytes, leaves too little room.
     """
 
     def run_rank():
+        memory.CAPACITY = capacity
         if invite is None:
             init_process_group()
         else:

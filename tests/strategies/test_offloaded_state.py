@@ -11,6 +11,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.comm import offload_plan
 from geartrain.comm.codecs.base import BucketSpec
+from geartrain.comm.exchange import pipeline
 from geartrain.comm.exchange.offloaded_reducer import OffloadedReducer
 from geartrain.comm.exchange.transfers import Transpose
 from geartrain.comm.host_memory import matching_slices
@@ -195,6 +196,23 @@ def test_looking_ahead_copies_one_bucket_at_a_time_as_predicted():
     for measured, predicted in zip(measurements, gpu_memory.predict(model, strategies), strict=True):
         assert measured.device == pytest.approx(predicted.device, abs=0.5)
         assert measured.host == pytest.approx(predicted.host, abs=0.1)
+
+
+@pytest.mark.extended
+@pytest.mark.multi
+@pytest.mark.usefixtures("low_threshold")
+def test_an_elastic_node_offloads_only_if_its_device_memory_is_short(tmp_path, monkeypatch):
+    monkeypatch.setattr(pipeline, "MAX_HELD_BYTES", 0)  # as small beside this model as it is beside a large one
+    model = gpu_memory.Model("layers", width=160)
+    strategies = ["ddp:codec=int4,error_feedback=true,delay=1"]
+    with gt.serve("127.0.0.1:0", tmp_path, min_nodes=2) as server:
+        invite = str(server.invite_path)
+        [roomy] = gpu_memory.measure(model, strategies, invite=invite)
+        [short] = gpu_memory.measure(model, strategies, invite=invite, capacity=24 * model.numel)
+    assert roomy.device > 12
+    assert short.device < 3
+    assert roomy.host < 5  # the residuals, until the first round
+    assert short.host > 12
 
 
 @pytest.mark.multi

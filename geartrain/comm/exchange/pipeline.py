@@ -43,10 +43,6 @@ class BucketPipeline:
         while len(self._in_flight) > 1 and sum(phase.held_bytes for phase, _ in self._in_flight) >= MAX_HELD_BYTES:
             self.resume_oldest()
         self._resume(steps)
-        self.poll()
-
-    def poll(self) -> None:
-        """Resume buckets for as long as that needs no waiting."""
         while self._in_flight:
             oldest, _ = self._in_flight[0]
             if not all(work.is_completed() for work in oldest.works):

@@ -278,12 +278,6 @@ class Reducer:
     def _drain_in_task(self, pipeline: BucketPipeline, group: dist.ProcessGroup) -> None:
         pipeline.drain()
 
-    @torch.no_grad()
-    def poll(self) -> None:
-        """Let the started buckets progress, without blocking. Only a pipeline without a task needs that."""
-        if self._pipeline is not None and self._task is None:
-            self._pipeline.poll()
-
     def _drain_pipeline(self) -> None:
         """Complete the buckets in the pipeline, or tell the task to do so."""
         pipeline = self._pipeline

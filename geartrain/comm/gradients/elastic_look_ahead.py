@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.comm import host_memory
 from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.exchange.parts import ExchangeParts
@@ -71,6 +72,11 @@ class ElasticLookAheadHooks(LookAheadHooks):
         if self._exchanges_copies:
             return [replace(spec, device=torch.device("cpu")) for spec in specs]
         return specs
+
+    def _offloads_buffers(self) -> bool:
+        nbytes = 2 * sum(parameter.nbytes for parameter in self.parameters)
+        devices = {parameter.device for parameter in self.parameters}
+        return super()._offloads_buffers() and not all(host_memory.has_room(device, nbytes) for device in devices)
 
     def _connect(self, ctx: Context) -> None:
         membership = ctx.membership(self)

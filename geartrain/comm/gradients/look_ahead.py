@@ -154,7 +154,7 @@ class LookAheadHooks(StepHooks):
             )
         self._exchange_state = ExchangeState(self._reducer, None, is_saved=not parts.is_lossless)
 
-        self._is_on_host = bucket_numel is not None
+        self._is_large = bucket_numel is not None
         self._free_buffers()
         self._spare_content = _Spare.NOTHING
         self._in_flight: StepSettings | None = None  # the step whose mean `_exchanged` will hold
@@ -173,8 +173,12 @@ class LookAheadHooks(StepHooks):
 
     def _allocate_buffers(self) -> None:
         if not self._exchanged.flats:
-            self._exchanged = ModelBuffer(self._layouts, is_on_host=self._is_on_host)
-            self._spare = ModelBuffer(self._layouts, is_on_host=self._is_on_host)
+            is_on_host = self._offloads_buffers()
+            self._exchanged = ModelBuffer(self._layouts, is_on_host=is_on_host)
+            self._spare = ModelBuffer(self._layouts, is_on_host=is_on_host)
+
+    def _offloads_buffers(self) -> bool:
+        return self._is_large
 
     def _free_buffers(self) -> None:
         self._exchanged = ModelBuffer([], is_on_host=False)
