@@ -18,6 +18,7 @@ from geartrain.comm.host_memory import matching_slices
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import IncompatibleComponents
 from geartrain.core.membership import Members
+from geartrain.elastic import replica_summary
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.costs import local_sgd as local_sgd_costs
 from geartrain.simulator.prediction.analytical import predict
@@ -202,7 +203,9 @@ def test_looking_ahead_copies_one_bucket_at_a_time_as_predicted():
 @pytest.mark.multi
 @pytest.mark.usefixtures("low_threshold")
 def test_an_elastic_node_offloads_only_if_its_device_memory_is_short(tmp_path, monkeypatch):
-    monkeypatch.setattr(pipeline, "MAX_HELD_BYTES", 0)  # as small beside this model as it is beside a large one
+    # These limits are small beside a large model.
+    monkeypatch.setattr(pipeline, "MAX_HELD_BYTES", 0)
+    monkeypatch.setattr(replica_summary, "VALUES_PER_STEP", 2**14)
     model = gpu_memory.Model("layers", width=160)
     strategies = ["ddp:codec=int4,error_feedback=true,delay=1"]
     with gt.serve("127.0.0.1:0", tmp_path, min_nodes=2) as server:
