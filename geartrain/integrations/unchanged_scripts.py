@@ -147,6 +147,9 @@ def _replace_strategy(trainer: Any, strategy_class: type) -> None:
     strategy._lightning_module = own.lightning_module
     trainer._accelerator_connector.strategy = strategy
     trainer._accelerator_connector._lazy_init_strategy()
+    epoch_loop = trainer.fit_loop.epoch_loop
+    for loop in (epoch_loop, epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
+        loop._results.clear()  # what has been logged so far is bound to the old strategy
 
 
 def _last_lightning_checkpoint(trainer: Any) -> str | None:

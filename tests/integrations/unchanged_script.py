@@ -80,7 +80,11 @@ def with_lightning(model, epochs):
             return torch.optim.Adam(self.parameters(), 0.02)
 
     trainer = lightning.Trainer(accelerator="cpu", max_epochs=epochs, enable_progress_bar=False, logger=False)
-    trainer.fit(Module(), DataLoader(range(48), 12, shuffle=True), DataLoader(range(48), 24))
+    module = Module()
+    held_out = DataLoader(range(48), 24)
+    trainer.validate(module, held_out, verbose=False)
+    trainer.fit(module, DataLoader(range(48), 12, shuffle=True), held_out)
+    trainer.validate(module, held_out, verbose=False)
 
 
 def main():
