@@ -230,7 +230,14 @@ class BatchSource:
         """Call for each epoch. As in the plain loader, only persistent workers keep their copy of the dataset."""
         self._num_epochs_read += 1
         if not self.loader.persistent_workers:
-            self._index_loader = None
+            self.stop_workers()
+
+    def stop_workers(self) -> None:
+        """End the loader's processes. Left to the garbage collector, that would fail in the next forked process."""
+        iterator: Any = getattr(self._index_loader, "_iterator", None)
+        if iterator is not None:
+            iterator._shutdown_workers()
+        self._index_loader = None
 
     def _new_loader(self, **options: Any) -> DataLoader[Any]:
         return DataLoader(

@@ -93,6 +93,7 @@ class ShardedLoader:
         )
         driver.set_plan(plan)
         driver.generators = source.generators
+        driver.on_close = source.stop_workers
 
     def __getattr__(self, name: str) -> Any:
         # `self._source` would recurse on the empty object that `copy` creates.

@@ -107,6 +107,7 @@ class StepDriver:
         has_live_schedules: Whether the schedules include the effect of the script's code for the start of this epoch.
         generators: Those from which a sharded loader draws its order.
         on_step_end: Called once, when the open step ends.
+        on_close: Set by a sharded loader.
         num_ended_steps: Counts the steps of this process, and so identifies the open one.
         has_ended: Whether the job has no more steps for this node.
         rows: This worker's positions in the global batch, during `steps`.
@@ -129,6 +130,7 @@ class StepDriver:
         self._saved_generators: list[Tensor] = []
         self._ordered_step = 0  # the first step of the last epoch whose order is final
         self.on_step_end: Callable[[], None] | None = None
+        self.on_close: Callable[[], None] = lambda: None
         self.num_ended_steps = 0
         self.has_ended = False
         self.total_local_samples = 0
@@ -528,6 +530,7 @@ class StepDriver:
         if self.step > 0:
             _TRAINED_OPTIMIZERS.update(self.dispatcher.optimizers)
         self.observer.close()
+        self.on_close()
 
     # --- shares ---
 

@@ -19,6 +19,7 @@ from geartrain.attach.attach import attach, resolve_strategy
 from geartrain.attach.elastic_driver import ElasticStepDriver
 from geartrain.attach.init import script_node
 from geartrain.attach.job import PROGRESS_KEY, AttachedJob
+from geartrain.attach.pool_script import num_finished_trainings
 from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import tree_leaves
@@ -81,6 +82,9 @@ class TrainingLoopAdapter:
             model, optimizers, num_microbatches, last_backward: See `geartrain.attach`.
             schedulers, max_grad_norm: For an elastic job, which compares them between nodes.
         """
+        if self._requested_strategy is None and replace_auto(None) is None and num_finished_trainings() > 0:
+            self._requested_strategy = "ddp"  # after a pool's job, an unchanged script trains as it always has
+            self.strategy = resolve_strategy("ddp")
         job = attach(
             model,
             optimizers,

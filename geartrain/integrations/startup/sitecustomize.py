@@ -96,5 +96,7 @@ def _import_hidden_sitecustomize() -> None:
 
 
 if __name__ == "sitecustomize":
+    if os.environ.get("GEARTRAIN_JOIN") and os.environ.get("GEARTRAIN_MAIN") != "1":
+        os.environ["WANDB_MODE"] = "disabled"  # scripts start their tracker first, and this machine has no key
     sys.meta_path.insert(0, _PatchingFinder())
     _import_hidden_sitecustomize()
