@@ -36,6 +36,7 @@ from geartrain.common.errors import ConfigurationError, GeartrainError, NonFinit
 from geartrain.common.output_files import lock_folder, wrap_write_errors
 from geartrain.common.storage import is_remote, parse_location, remove_empty_folders
 from geartrain.common.units import parse_time
+from geartrain.elastic.script_environment import END_FILE_VARIABLE
 
 logger = logging.getLogger(__name__)
 
@@ -115,6 +116,10 @@ class LoopCheckpointer(StepObserver):
         self._lock = ExitStack()
         self._run: Path | None = None  # from the first step on, while checkpoints are written
         self._retry = CheckpointRetry()
+
+    @property
+    def resumes(self) -> bool:
+        return bool(self._resume)
 
     @property
     def _is_temporary(self) -> bool:
@@ -289,11 +294,8 @@ class LoopCheckpointer(StepObserver):
         if error is not None:
             logger.warning("Step %d was not saved: %s", self._driver.step, error)
             return
-        self._say(
-            "Saved step %d in %s. To continue from it, run the script with GEARTRAIN_RESUME=1",
-            self._driver.step,
-            self._run,
-        )
+        how = "resume the run" if os.environ.get(END_FILE_VARIABLE) else "run the script with GEARTRAIN_RESUME=1"
+        self._say("Saved step %d in %s. To continue from it, %s", self._driver.step, self._run, how)
 
     def finish(self, *, is_complete: bool) -> None:
         _finished_jobs[self._script_parent] += self._is_temporary

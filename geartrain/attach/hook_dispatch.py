@@ -507,8 +507,8 @@ class HookDispatcher:
             raise StrategyError(
                 "the loop trains on a batch that is not the current one of job.shard's loader, so the job can neither "
                 "divide nor count it.\n"
-                "  loop over that loader itself, without skip_first_batches or reading ahead: it resumes its own "
-                "position;\n  to train on other data, call job.finish() first"
+                "  loop over that loader itself, without reading ahead, and skip with accelerator.skip_first_batches;\n"
+                "  to train on other data, call job.finish() first"
             )
         self._check_trainable_parameters_unchanged(optimizer)
         if not has_closure:

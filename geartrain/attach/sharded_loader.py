@@ -15,6 +15,7 @@ from geartrain.attach.batch_source import BatchSource, StepSamples, order_checks
 from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
 from geartrain.attach.work_split import BatchShare, LossReduction, Microbatch, WorkPlan, split_each_batch
 from geartrain.common.errors import RunError, StrategyError
+from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 SplitBatches = Callable[[Sequence[Sequence[Any]], BatchShare], list[Microbatch]]
 
@@ -73,6 +74,7 @@ class ShardedLoader:
         self._position = driver.position
         self._unfinished_epoch: int | None = None
         self._num_empty_passes = 0
+        self._num_remaining_epochs = 0
         self._local_reader: _Reader | None = None
         steps_per_epoch = None
         if source.num_batches is not None and not local:
@@ -94,6 +96,10 @@ class ShardedLoader:
         driver.set_plan(plan)
         driver.generators = source.generators
         driver.on_close = source.stop_workers
+        if source.prepared is not None:
+            from geartrain.attach.accelerate_resume import redirect_skipping
+
+            redirect_skipping()
 
     def __getattr__(self, name: str) -> Any:
         # `self._source` would recurse on the empty object that `copy` creates.
@@ -143,8 +149,8 @@ class ShardedLoader:
         if remaining and remaining[0] > position.epoch:
             position.epoch = remaining[0]
             position.index = 0
-        if driver.plan.steps_per_epoch is not None:
-            driver.set_length(driver.step + max(0, len(remaining) * driver.plan.steps_per_epoch - position.index))
+        self._num_remaining_epochs = len(remaining)
+        self._set_length()
         if not remaining:  # such as range(4, 4), in a script that resumes after its last epoch
             return
 
@@ -153,7 +159,7 @@ class ShardedLoader:
             return bool(position.epoch < stop)
 
         while has_epoch():
-            if driver.begin_step() is None or not has_epoch():
+            if not self._may_still_skip and (driver.begin_step() is None or not has_epoch()):
                 return
             epoch = position.epoch
             if position.index > 0:
@@ -165,6 +171,39 @@ class ShardedLoader:
                 self._skip_rest_of_epoch(epoch)
             if position.epoch == epoch + 1:
                 position.epoch = epoch + epochs.step
+
+    def _set_length(self) -> None:
+        driver = self._driver
+        if driver.plan.steps_per_epoch is not None:
+            num_steps = self._num_remaining_epochs * driver.plan.steps_per_epoch - self._position.index
+            driver.set_length(driver.step + max(0, num_steps))
+
+    @property
+    def _may_still_skip(self) -> bool:
+        """Whether the script has resumed with Accelerate, which skips batches only once the epoch has begun."""
+        driver = self._driver
+        if self._source.prepared is None or driver.has_started or not driver.ctx.node_role.owns_run:
+            return False
+        has_resumed = self._position.epoch > 0 or any(optimizer.state for optimizer in driver.dispatcher.optimizers)
+        return has_resumed and not self._position.is_restored and not driver.observer.resumes
+
+    def skip_first_batches(self, count: int) -> None:
+        """Begin the job after `count` batches of this epoch, unless it knows its position from elsewhere."""
+        driver = self._driver
+        position = self._position
+        if count == 0 or position.is_restored or not driver.ctx.node_role.owns_run:
+            return
+        index, rest = divmod(count, self._source.batches_per_step)
+        if driver.has_started or rest:
+            raise StrategyError(
+                f"the job can skip only whole steps before its first, so it cannot skip these {count} batches.\n"
+                "  load the optimizer's state before job.epochs, or save and load job.state_dict() instead of skipping"
+            )
+        counts = [num_optimizer_steps(optimizer) or 0 for optimizer in driver.dispatcher.optimizers]
+        driver.step = min(counts) or driver.step + index
+        position.index = index
+        if self._num_remaining_epochs:
+            self._set_length()
 
     def _skip_rest_of_epoch(self, epoch: int | None) -> None:
         """After a `break`, start a new epoch, as the plain loader would."""

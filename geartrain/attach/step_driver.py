@@ -74,6 +74,11 @@ class LoaderPosition:
 class StepObserver:
     """What a `StepDriver` calls around its steps, on all workers. The defaults do nothing."""
 
+    @property
+    def resumes(self) -> bool:
+        """Whether `start` may move the job to a checkpoint."""
+        return False
+
     def start(self) -> None:
         """Called before the first step. It may load a checkpoint."""
 
@@ -144,7 +149,7 @@ class StepDriver:
         self._num_job_samples = 0
         self._meter = SpeedMeter()
         self._group: dist.ProcessGroup | None = None
-        self._has_started = False
+        self.has_started = False
         self._num_skipped_batches = 0
         self._has_resumed_in_epoch = False
         # It fails on a single sample.
@@ -176,7 +181,7 @@ class StepDriver:
 
     def set_plan(self, plan: WorkPlan) -> None:
         """Divide each global batch among the workers from now on."""
-        if self.plan.batch is not None or self._has_started:
+        if self.plan.batch is not None or self.has_started:
             raise StrategyError(
                 "this job already has its training data.\n"
                 "  shard one loader, before the first step; evaluation loaders stay as they are"
@@ -341,9 +346,9 @@ class StepDriver:
         if self._share is not None or self.has_ended:
             return self._share
         self.step = self.step
-        if not self._has_started:
+        if not self.has_started:
             self._start()
-            self._has_started = True
+            self.has_started = True
         self._follow_first_worker()
         self.observer.before_step()
         self._share = self._next_share()

@@ -664,7 +664,9 @@ class JobNode(NodeSession):
             self._own_failures = 0
         else:
             exchange.group.abort("the round was not committed")
-            logger.info("The exchange of step %d has failed: %s", self._loop.step + 1, exchange.group.error)
+            latest = None if self._protocol is None else self._protocol.latest
+            if latest is None or latest.end_step is None:  # otherwise the main node has only stopped early
+                logger.info("The exchange of step %d has failed: %s", self._loop.step + 1, exchange.group.error)
             self._own_failures += any(is_own for _, is_own in outcomes)
         self._close_exchange(exchange)
         if self._own_failures >= _MAX_OWN_FAILURES:

@@ -212,7 +212,9 @@ class TrainingLoopAdapter:
         It then goes into a file of the library, which so writes the same files as it would alone. If the result is
         None, call `save_strategy_state`.
         """
-        if self.job is None or self._ctx.elastic is None or self._replicas_can_differ:
+        if self.job is None or self._replicas_can_differ:
+            return None
+        if self._ctx.elastic is None and num_finished_trainings() == 0:
             return None
         hooks = self.job.state_dict()
         progress = hooks.pop(PROGRESS_KEY)

@@ -204,6 +204,30 @@ def accelerate_loop(node):
     return flat_weights(model)
 
 
+def resumed_accelerate_loop(node):
+    """As in the examples of Transformers: it has taken one epoch and two steps, and skips their batches."""
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2)
+    model = make_model()
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(range(ROWS), 6, shuffle=True))
+    for _ in range(7):
+        model(INPUTS).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    job = gt.attach(model, optimizer, strategy="ddp") if node else Unattached()
+    loader = job.shard(loader)
+    for epoch in job.epochs(1, 4):
+        for rows in accelerator.skip_first_batches(loader, 4) if epoch == 1 else loader:
+            if node:
+                node.on_batch(job, rows)
+            with accelerator.accumulate(model):
+                accelerator.backward(mse_loss(model(INPUTS[rows]), TARGETS[rows]))
+                optimizer.step()
+                optimizer.zero_grad()
+    job.finish()
+    return flat_weights(model), job.step if node else 20
+
+
 def fabric_loop(node):
     fabric = lightning.Fabric(accelerator="cpu", strategy=GeartrainFabricStrategy("ddp") if node else "auto")
     fabric.launch()

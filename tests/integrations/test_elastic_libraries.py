@@ -87,6 +87,13 @@ def test_two_nodes_share_the_work_of_one_process(name, kind, job_server, tmp_pat
     assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 61
 
 
+def test_an_accelerate_loop_resumes_with_skip_first_batches(job_server, tmp_path):
+    expected = single_process("resumed_accelerate_loop", job_server, tmp_path)
+    for node in run_nodes(lambda node: call("resumed_accelerate_loop", node), job_server, tmp_path, join_step=7):
+        assert node.rows
+        torch.testing.assert_close(node.result, expected)
+
+
 def test_trainers_with_local_data_count_by_its_size(tmp_path):
     with start_server(tmp_path / "server", min_nodes=2) as server:
         nodes = run_nodes(lambda node: call("hf_trainer_with_local_data", node), server, tmp_path, join_step=None)
