@@ -15,8 +15,8 @@ _MAX_EVENTS = 16
 _MAX_EVICTED = 64
 
 Identifier = Annotated[str, Field(pattern=r"^[A-Za-z0-9-]{1,64}$")]
-EventKind = Literal["joined", "refused", "left", "failed", "late", "evicted", "repaired", "rejected"]
-StandbyReason = Literal["slow", "requested", "late"]
+EventKind = Literal["joined", "refused", "left", "failed", "late", "evicted", "repaired", "rejected", "postponed"]
+StandbyReason = Literal["slow", "requested", "late", "costly"]
 
 
 class Message(BaseModel):
@@ -201,6 +201,7 @@ class Member(Message):
         max_share: See `Report`.
         min_share, local_samples, needs_share: See `Capacity`.
         data_id: Identifies its own data, also in a later launch. The job keeps its position under this name.
+        needs_final_model: False if `geartrain join` has started it, and will discard its results.
         prefetch_steps: For how many steps its loader reads ahead, and so needs to know its share in advance.
         start, stop: Its range of each global batch. If that is empty, it only follows the exchanges.
         next_start, next_stop: The same from `JobRecord.next_shares_step` on.
@@ -219,6 +220,7 @@ class Member(Message):
     local_samples: PositiveInt | None = None
     needs_share: bool = False
     data_id: str | None = None
+    needs_final_model: bool = True
     prefetch_steps: NonNegativeInt = 0
     start: NonNegativeInt = 0
     stop: NonNegativeInt = 0
@@ -263,6 +265,7 @@ def describe_event(name: str, kind: str, step: int) -> str:
         "rejected": "had its update rejected",
         "refused": "could not join",
         "late": "was late",
+        "postponed": "waits on standby",
     }
     return f"{name} {verbs.get(kind, kind)} after step {step}"
 

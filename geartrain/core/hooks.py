@@ -97,6 +97,10 @@ class LooksAhead(Protocol):
     Between steps, all workers have the same weights.
     """
 
+    @property
+    def has_pending_mean(self) -> bool:
+        """Whether the weights lack the mean of the last step."""
+
     def expect_pause(self) -> None:
         """Let the next step to end its backward pass wait for its own mean, so that nothing is in flight after it.
 
@@ -162,6 +166,13 @@ class StepHooks(Stateful):
     def has_equal_replicas(self) -> bool:
         """Whether all workers of an elastic job have the same parameters after the current step."""
         return self.has_one_model
+
+    def load_shared_weights(self) -> bool:
+        """Overwrite the parameters with a recent model that all nodes of an elastic job hold, if there is one.
+
+        It is only called to evaluate replicas that are not equal, and the caller puts this worker's weights back.
+        """
+        return False
 
     def replica_tensors(self) -> list[Tensor]:
         """Return the weights that are equal on all members while a round is open. Elastic nodes compare them."""

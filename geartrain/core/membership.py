@@ -13,11 +13,12 @@ At most one round is open at a time.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
 import torch.distributed as dist
+from torch import Tensor
 
 from geartrain.core.gradients.finite import UpdateNorms
 
@@ -40,6 +41,7 @@ class Members:
         norms: In an elastic job, collects what this worker sends and receives. If that is not finite, the round fails,
             and is repeated with `rejoined` on the node at fault.
         is_void: Whether no member has a finite contribution, so that the result must not be applied.
+        results: While a node catches up with an elastic job, collects the encoded result of each bucket, by its index.
     """
 
     group: dist.ProcessGroup
@@ -50,13 +52,15 @@ class Members:
     mixes_devices: bool = False
     norms: UpdateNorms | None = None
     is_void: bool = False
+    results: dict[int, dict[str, Any]] | None = None
 
 
 class SharedState(Protocol):
     """The state that is equal on all members at the start of a round, and that a worker which was away needs.
 
     It consists of tensors and JSON values in nested lists and dictionaries. A new worker may lack some of the tensors,
-    such as an optimizer's moments.
+    such as an optimizer's moments. If the rounds average gradients, the entries "model" and "optimizer" hold what the
+    optimizer's steps change; see `Membership.log_mean`.
     """
 
     def shared_state_dict(self) -> dict[str, Any]: ...
@@ -74,8 +78,8 @@ class ReplayableState(SharedState, Protocol):
 
     updated_keys: ClassVar[tuple[str, ...]]
 
-    def apply_update(self, update: dict[str, Any]) -> None:
-        """Apply what a member has passed to `Membership.log_update`."""
+    def apply_update(self, update: dict[str, Any], read_mean: Callable[[Sequence[Tensor]], None]) -> None:
+        """Apply what a member has passed to `Membership.log_update`. `read_mean` writes its `mean` into tensors."""
 
 
 class Membership(ABC):
@@ -96,8 +100,17 @@ class Membership(ABC):
         this outside of the `except` block: the error keeps the connections of the failed operation open.
         """
 
-    def log_update(self, update: dict[str, Any]) -> None:
-        """Report how the last round changes a `ReplayableState`. If anyone needs the update, it is copied."""
+    def log_update(self, update: dict[str, Any], mean: Sequence[Tensor]) -> None:
+        """Report how the round that has just succeeded changes a `ReplayableState`. It is copied if anyone needs it.
+
+        Args:
+            update: What the change depends on, besides the result of the round.
+            mean: The flat tensors that hold that result, in the order of their buckets.
+        """
+        return
+
+    def log_mean(self, parameters: Sequence[Tensor]) -> None:
+        """Report that the round that has just succeeded has averaged the gradients of `parameters`, in this order."""
         return
 
 

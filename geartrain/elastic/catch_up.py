@@ -1,10 +1,11 @@
-"""Sends the job's state from the main node to a joining node.
+"""Sends the job's state from the main node to a joining node, once.
 
 The joining node asks for it in its heartbeat. The transfer runs in threads, so that both keep following the protocol.
 
-If the strategy's rounds can be replayed, the node first follows the main node, which keeps training; see `replay.py`.
-Once it has the current state, it joins the open round with no share, and nobody has paused. If it falls behind, the
-members pause once: for the last updates, or for a new snapshot if the main node had to discard them.
+The main node sends a snapshot while it keeps training, and then the updates since; see `replay.py`. Once the node has
+the current state, it joins the open round with no share, and nobody has paused. If it stops gaining on the members, the
+main node asks its `Coordinator` for a pause, in which the same transfer continues. A state that is small, that cannot
+be replayed, or for whose snapshot there is no room is sent in a pause, without a copy.
 """
 
 from __future__ import annotations
@@ -12,19 +13,26 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from torch import Tensor
-
-from geartrain.common.job_record import Identifier, JobRecord, Member, Message
+from geartrain.common.job_record import JobRecord, Member, Message
 from geartrain.elastic.channel import Channel
 from geartrain.elastic.presence import DownloadRequest, Presence, worker_address
 from geartrain.elastic.protocol import JobLostError, random_id
-from geartrain.elastic.replay import StateCopy
-from geartrain.elastic.state_transfer import receive_state, send_state
+from geartrain.elastic.replay import ReplayedState, Update, UpdateLog, tensors_in
+from geartrain.elastic.state_transfer import (
+    PackedState,
+    SendProgress,
+    pack_state,
+    receive_state,
+    send_state,
+    stage_snapshot,
+    unpack_state,
+)
 from geartrain.elastic.transport import JobTransport
 from geartrain.elastic.workers import NodeWorkers
 
@@ -32,22 +40,52 @@ logger = logging.getLogger(__name__)
 
 _MAX_FAILED_DOWNLOADS = 5
 _REMEMBERED_UPLOADS = 256
-_MAX_BACKLOG_SNAPSHOTS = 3  # bounds the copies that wait to be sent, in units of the snapshot's size
-_MAX_UPDATES_WITHOUT_GAIN = 4
+_MAX_BATCHES_WITHOUT_GAIN = 3
+_MIN_BACKLOG_BYTES = 2**24  # covers the round trips before the first byte of a small snapshot
+_MIN_MEASURED_SECONDS = 2.0  # windows and TCP connections start slowly
 
 
 class StateRoute(Message):
-    """One transfer of the state. Its channel has the workers of the donor, and then those of the receiver."""
+    """One transfer of the state. Its channel has the workers of the donor, and then those of the receiver.
 
-    id: Identifier
+    Attributes:
+        is_awaited: Whether the members pause for the receiver, or are about to.
+    """
+
+    request: DownloadRequest
     donor: Member
     receiver: Member
-    follows: bool = False
+    is_awaited: bool = False
 
-    @property
-    def request(self) -> DownloadRequest:
-        """What the receiver tells the main node."""
-        return DownloadRequest(id=self.id, follows=self.follows)
+
+@dataclass(frozen=True)
+class Position:
+    """Where the main node stands between two steps.
+
+    Attributes:
+        can_continue: Whether a node with this state could train on. It cannot if it would miss the start of a round.
+        is_round_logged: Whether the open round, if there is one, has begun after the log.
+    """
+
+    state_id: str
+    step: int
+    is_paused: bool
+    can_continue: bool
+    is_round_logged: bool = field(compare=False)  # it differs between the workers
+
+
+@dataclass(frozen=True)
+class PauseRequest:
+    """Asks the members to wait for a node. The estimates are 0 until its link has been measured.
+
+    Attributes:
+        seconds: For the rest of the transfer.
+        round_seconds: For the result of one round on that link.
+    """
+
+    node_id: str
+    seconds: float = 0.0
+    round_seconds: float = 0.0
 
 
 class _RunningTransfer:
@@ -60,197 +98,358 @@ class _RunningTransfer:
             addresses += [worker_address(node.id, rank) for rank in range(len(node.shards))]
             nodes += [index] * len(node.shards)
         self.route = route
-        self._channel = transport.channel(route.id, addresses, nodes)
+        self._channel = transport.channel(route.request.id, addresses, nodes)
         self._executor = ThreadPoolExecutor(1, "elastic state transfer")
-        self._futures: dict[Future[Any], int] = {}  # with the bytes that each keeps allocated
-        self._max_backlog_bytes = 0
+        self.future = Future[Any]()
+        self.future.set_result(None)
 
-    def submit(self, run: Callable[[Channel], Any], nbytes: int = 0) -> None:
-        """Queue the transfer of one state. Fail instead if the queue would take too much memory."""
-        if not self._futures:
-            self._max_backlog_bytes = _MAX_BACKLOG_SNAPSHOTS * nbytes
-        for future in list(self._futures):
-            if future.done() and future.exception() is None:
-                del self._futures[future]
-        if sum(self._futures.values()) + nbytes > self._max_backlog_bytes:
-            self._channel.abort("the updates arrive faster than they can be sent")
+    def start(self, run: Callable[[Channel], Any]) -> None:
+        """Transfer one state, once the previous one is done."""
         self.future = self._executor.submit(run, self._channel)
-        self._futures[self.future] = nbytes
 
     @property
     def error(self) -> str | None:
-        for future in self._futures:
-            if future.done() and future.exception() is not None:
-                return str(future.exception()) or "unknown error"
+        if self.future.done() and self.future.exception() is not None:
+            return str(self.future.exception()) or "unknown error"
         return None
 
     def stop(self) -> None:
         """Return once the thread no longer reads the model."""
-        if self.route.follows or not self.future.done():  # otherwise the other end would wait for more
-            self._channel.abort("the transfer was cancelled")
+        self._channel.abort("the transfer was cancelled")
         self._channel.close()
         self._executor.shutdown(cancel_futures=True)
 
 
-class StateTransfers:
-    """A node's transfers. Its first worker calls the `plan_` methods, and all workers then call the others."""
+@dataclass(frozen=True)
+class _UploadStatus:
+    """An upload of one worker, or the sum over those of a node. See `SendProgress`."""
+
+    num_failed: int
+    num_busy: int
+    num_updates: int
+    pending_bytes: int
+    allowed_bytes: int
+    round_bytes: int
+    bytes_per_second: float
+
+
+class _StateUpload(_RunningTransfer):
+    """The main node's side of a transfer.
+
+    Attributes:
+        follows: Whether it began with a snapshot, and so can continue while the members train.
+        backlog: The updates that have not been sent.
+        position: That of the last state that was sent.
+        needs_pause: Whether the receiver cannot catch up otherwise.
+    """
+
+    def __init__(self, transport: JobTransport, route: StateRoute, position: Position, *, follows: bool) -> None:
+        super().__init__(transport, route)
+        self.follows = follows
+        self.backlog: list[Update] = []
+        self.position = position
+        self.needs_pause = not follows
+        self._has_sent_updates = False
+        self._progress = SendProgress()
+        self._largest_step_bytes = _MIN_BACKLOG_BYTES
+        self._lag = 0  # in steps that had news, since the last batch
+        self._smallest_lag = math.inf
+        self._batches_without_gain = 0
+
+    @property
+    def is_sending_snapshot(self) -> bool:
+        return self.follows and not self._has_sent_updates and not self.future.done()
+
+    def send(self, state: PackedState) -> None:
+        self._progress.expect(state.copied_bytes)
+        self.start(partial(_send, self.route, replace(state, tensors=dict(state.tensors)), self._progress))
+
+    def add_updates(self, updates: Sequence[Update]) -> None:
+        self.backlog += updates
+        self._largest_step_bytes = max(self._largest_step_bytes, sum(update.nbytes for update in updates))
+
+    def has_news(self, position: Position) -> bool:
+        if position.state_id != self.position.state_id:
+            return True
+        return position.can_continue and not self.position.can_continue
+
+    def note_lag(self) -> None:
+        self._lag += 1
+
+    def note_batch(self, position: Position) -> None:
+        """Record that the backlog is being sent, and decide whether the receiver is still gaining on the members."""
+        if self._lag < self._smallest_lag:
+            self._smallest_lag = self._lag
+            self._batches_without_gain = 0
+        else:
+            self._batches_without_gain += 1
+        is_as_close_as_possible = self._lag <= 1 and not position.can_continue
+        if is_as_close_as_possible or self._batches_without_gain >= _MAX_BATCHES_WITHOUT_GAIN:
+            self.needs_pause = True
+        self._lag = 0
+        self.backlog = []
+        self.position = position
+        self._has_sent_updates = True
+
+    def status(self, round_bytes: int) -> _UploadStatus:
+        progress = self._progress
+        is_measured = progress.seconds >= _MIN_MEASURED_SECONDS
+        return _UploadStatus(
+            num_failed=int(self.error is not None),
+            num_busy=int(not self.future.done()),
+            num_updates=len(self.backlog),
+            pending_bytes=progress.pending_bytes + sum(update.nbytes for update in self.backlog),
+            # If the link has room, the snapshot shrinks faster than the backlog grows.
+            allowed_bytes=progress.largest_bytes + self._largest_step_bytes if progress.largest_bytes else 0,
+            round_bytes=round_bytes,
+            bytes_per_second=progress.sent_bytes / progress.seconds if is_measured else 0.0,
+        )
+
+
+def plan_uploads(record: JobRecord, waiting: Sequence[Presence], awaited: Collection[str]) -> tuple[StateRoute, ...]:
+    """Return the transfers that the `waiting` nodes have asked for. The members pause for those in `awaited`."""
+    routes = []
+    for presence in waiting:
+        request = presence.download
+        if request is not None and request.is_final == record.is_finished:
+            is_awaited = presence.node.id in awaited
+            routes.append(StateRoute(request=request, donor=record.main, receiver=presence.node, is_awaited=is_awaited))
+    return tuple(routes)
+
+
+class Uploads:
+    """The transfers of a main node. All its workers call the methods at the same points.
+
+    Args:
+        get_state: Returns the node's state.
+        is_sender: Whether this is the first worker with its shard.
+        is_replayable: See `ReplayedState.is_worth_replaying`.
+
+    Attributes:
+        log: Collects the updates for the nodes that catch up, if this worker sends any.
+    """
+
+    def __init__(
+        self,
+        transport: JobTransport,
+        workers: NodeWorkers,
+        replica: ReplayedState,
+        get_state: Callable[[], dict[str, Any]],
+        *,
+        is_sender: bool,
+        is_replayable: bool,
+    ) -> None:
+        self._transport = transport
+        self._workers = workers
+        self._replica = replica
+        self._get_state = get_state
+        self._is_sender = is_sender
+        self._is_replayable = is_replayable
+        self._uploads: dict[str, _StateUpload] = {}
+        self._closed = deque[str](maxlen=_REMEMBERED_UPLOADS)
+        self.log: UpdateLog | None = None
+        self._first_logged_step: int | None = None
+        self._position: Position | None = None
+
+    def serve(self, routes: Sequence[StateRoute], position: Position) -> list[PauseRequest]:
+        """Run the transfers of `routes`, and stop all others. Return those that need a pause.
+
+        In a pause, the state must not change until `resume`.
+        """
+        routes = [route for route in routes if route.request.id not in self._closed]
+        self._stop(self._uploads.keys() - {route.request.id for route in routes})
+        if not routes:
+            self._close_log()
+            return []
+        has_moved = position != self._position
+        self._position = position
+        is_complete = not has_moved or self._collect_updates()
+        requests = []
+        new_routes = []
+        for route in routes:
+            if route.request.id not in self._uploads:
+                new_routes.append(route)
+            elif request := self._continue(self._uploads[route.request.id], position, has_moved):
+                requests.append(request)
+
+        followers = []
+        for route in new_routes:
+            if route.request.id in self._closed:
+                continue
+            if not route.is_awaited:
+                followers.append(route)
+            elif position.is_paused:
+                self._begin([route], position, self._pack(position), follows=False)
+        if followers and not (is_complete and self._begin_following(followers, position)):
+            requests += [PauseRequest(route.receiver.id) for route in followers]
+        return requests
+
+    def _collect_updates(self) -> bool:
+        """Queue what the log has for each follower. If that is incomplete, give up on them and return False."""
+        if self._first_logged_step is None:
+            return True
+        followers = {key: upload for key, upload in self._uploads.items() if upload.follows}
+        updates = [] if self.log is None else self.log.take_updates()
+        if not all(self._workers.share(self.log is None or self.log.is_complete)):
+            self._stop(set(followers))
+            self._close_log()
+            return False
+        for upload in followers.values():
+            upload.add_updates(updates)
+        return True
+
+    def _continue(self, upload: _StateUpload, position: Position, has_moved: bool) -> PauseRequest | None:
+        own = upload.status(0 if self.log is None else self.log.round_bytes)
+        status = _UploadStatus(*map(sum, zip(*self._workers.share(astuple(own)), strict=True)))
+        if status.num_failed:
+            self._stop({upload.route.request.id})
+            return None
+        if upload.follows and (status.num_updates or upload.has_news(position)):
+            if has_moved:
+                upload.note_lag()
+            if has_moved and status.pending_bytes > status.allowed_bytes:
+                upload.needs_pause = True
+            if not status.num_busy:
+                self._send_backlog(upload, position)
+        if not upload.needs_pause:
+            return None
+        rate = status.bytes_per_second or math.inf
+        return PauseRequest(upload.route.receiver.id, status.pending_bytes / rate, status.round_bytes / rate)
+
+    def _send_backlog(self, upload: _StateUpload, position: Position) -> None:
+        if self._is_sender:
+            state = self._replica.shorten(self._state_at(position), upload.backlog)
+            upload.send(pack_state(state, copy=True, owned=tensors_in(state["updates"])))
+        upload.note_batch(position)
+
+    def _begin_following(self, routes: Sequence[StateRoute], position: Position) -> bool:
+        """Send a snapshot as soon as that is possible. Return False if it never will be."""
+        if not self._is_replayable:
+            return False
+        if self._first_logged_step is None:
+            self._first_logged_step = position.step
+            if self._is_sender:
+                self.log = UpdateLog(self._replica)
+        # A mean that the next step applies may be on its way already, and the log must have it.
+        if position.step == self._first_logged_step or not all(self._workers.share(position.is_round_logged)):
+            return True
+        # One at a time bounds the host memory. They would share the main node's link anyway.
+        if any(self._workers.share(any(upload.is_sending_snapshot for upload in self._uploads.values()))):
+            return True
+        state = self._pack(position)
+        if not all(self._workers.share(state is None or stage_snapshot(state))):
+            return False
+        self._begin(routes, position, state, follows=True)
+        return True
+
+    def _pack(self, position: Position) -> PackedState | None:
+        if not self._is_sender:
+            return None
+        return pack_state(self._state_at(position), copy=False, frozen=self._replica.frozen_parameters)
+
+    def _begin(
+        self, routes: Sequence[StateRoute], position: Position, state: PackedState | None, *, follows: bool
+    ) -> None:
+        for route in routes:
+            upload = _StateUpload(self._transport, route, position, follows=follows)
+            self._uploads[route.request.id] = upload
+            if state is not None:
+                upload.send(state)
+
+    def _state_at(self, position: Position) -> dict[str, Any]:
+        return {**self._get_state(), "can_continue": position.can_continue}
+
+    def resume(self) -> None:
+        """Stop the transfers that cannot run while this node trains."""
+        self._stop({key for key, upload in self._uploads.items() if not upload.follows})
+
+    def close(self) -> None:
+        """Stop all transfers."""
+        self._stop(set(self._uploads))
+        self._close_log()
+
+    def _stop(self, request_ids: set[str]) -> None:
+        for request_id in request_ids:
+            self._uploads.pop(request_id).stop()
+            self._closed.append(request_id)
+
+    def _close_log(self) -> None:
+        if self.log is not None:
+            self.log.close()
+        self.log = None
+        self._first_logged_step = None
+
+
+class Download:
+    """The transfer of a joining node. Its first worker calls `plan`, and all workers then call `poll`.
+
+    Attributes:
+        has_failed: Whether a transfer has failed since this node last trained. It then waits for a pause.
+    """
 
     def __init__(self, transport: JobTransport, workers: NodeWorkers) -> None:
         self._transport = transport
         self._workers = workers
-        self._uploads: dict[str, _RunningTransfer] = {}
-        self._closed_uploads = deque[str](maxlen=_REMEMBERED_UPLOADS)
-        self._download: _RunningTransfer | None = None
-        self._download_errors: list[str] = []
-        self._has_followed = False
-        self._smallest_lag = math.inf
-        self._updates_without_gain = 0
+        self._transfer: _RunningTransfer | None = None
+        self._errors: list[str] = []
+        self.has_failed = False
 
-    @property
-    def has_followers(self) -> bool:
-        return any(upload.route.follows for upload in self._uploads.values())
-
-    @property
-    def needs_pause(self) -> bool:
-        """Whether this node has tried to catch up with the training members, and has failed."""
-        is_following = self._download is not None and self._download.route.follows
-        if is_following:
-            return self._updates_without_gain >= _MAX_UPDATES_WITHOUT_GAIN
-        return self._has_followed
-
-    def note_lag(self, lag: int, *, can_join: bool) -> None:
-        """Report by how many commits an update has left this node behind, and whether it could join with it."""
-        if lag == 0 and not can_join:
-            self._updates_without_gain = _MAX_UPDATES_WITHOUT_GAIN
-        elif lag >= self._smallest_lag:
-            self._updates_without_gain += 1
-        elif not self.needs_pause:
-            self._smallest_lag = lag
-            self._updates_without_gain = 0
-
-    def plan_uploads(
-        self, record: JobRecord, waiting: Sequence[Presence], *, is_paused: bool
-    ) -> tuple[StateRoute, ...]:
-        """Return the transfers that the `waiting` nodes have asked the main node for, and that can run now."""
-        routes = []
-        for presence in waiting:
-            request = presence.download
-            if request is None or request.id in self._closed_uploads:
-                continue
-            if request.follows:
-                is_served = not record.is_finished
-            else:
-                is_served = is_paused and record.joiner(presence.node.id) is not None
-            if is_served:
-                routes.append(
-                    StateRoute(id=request.id, donor=record.main, receiver=presence.node, follows=request.follows)
-                )
-        return tuple(routes)
-
-    def plan_download(self, record: JobRecord, own: Member) -> StateRoute | None:
+    def plan(self, record: JobRecord, own: Member) -> StateRoute | None:
         """Return the transfer to ask the main node for, if any. Raises `JobLostError` after repeated failures."""
-        if self._download is not None:
-            route = self._download.route
-            if route.donor.id != record.main_id:
-                self._forget_following()
-            elif not (route.follows and record.is_finished):
+        if self._transfer is not None:
+            route = self._transfer.route
+            if route.donor.id == record.main_id and route.request.is_final == record.is_finished:
                 return route
-        if len(self._download_errors) >= _MAX_FAILED_DOWNLOADS:
-            raise JobLostError(f"it could not download the job's state: {self._download_errors[-1]}")
-        follows = record.joiner(own.id) is None
-        if follows and self._has_followed:
-            return None
-        if follows:
+        if len(self._errors) >= _MAX_FAILED_DOWNLOADS:
+            raise JobLostError(f"it could not download the job's state: {self._errors[-1]}")
+        if record.joiner(own.id) is None:
+            if self.has_failed:
+                return None
             logger.warning("Downloading the job's state while the other nodes train")
-            self._has_followed = True
-        return StateRoute(id=random_id(), donor=record.main, receiver=own, follows=follows)
+        request = DownloadRequest(id=random_id(), is_final=record.is_finished)
+        return StateRoute(request=request, donor=record.main, receiver=own)
 
-    def has_new_follower(self, routes: Sequence[StateRoute]) -> bool:
-        return any(route.follows and route.id not in self._uploads for route in routes)
-
-    def send_updates(self, updates: StateCopy) -> None:
-        """Queue `updates` for the nodes that follow this one."""
-        for upload in self._uploads.values():
-            if upload.route.follows:
-                upload.submit(partial(_send, upload.route, updates.state), updates.nbytes)
-
-    def upload(
-        self, routes: Sequence[StateRoute], get_state: Callable[[], dict[str, Any]], snapshot: StateCopy | None
-    ) -> None:
-        """Run the uploads of `routes`, and stop all others.
+    def poll(self, route: StateRoute | None, get_known: Callable[[], PackedState]) -> dict[str, Any] | None:
+        """Run the transfer of `route`, and return the next state once all workers have theirs.
 
         Args:
-            get_state: Returns the state for a node that the members pause for. It must not change until `resume`.
-            snapshot: The state for new followers. Without it, they wait.
+            get_known: See `receive_state`.
         """
-        if not routes and not self._uploads:
-            return
-        for route in routes:
-            if route.id in self._uploads:
-                continue
-            first = snapshot if route.follows else StateCopy(get_state(), nbytes=0)
-            if first is not None:
-                self._uploads[route.id] = _RunningTransfer(self._transport, route)
-                self._uploads[route.id].submit(partial(_send, route, first.state), first.nbytes)
-        wanted = {route.id for route in routes}
-        for failed in self._workers.share([key for key, upload in self._uploads.items() if upload.error]):
-            wanted.difference_update(failed)
-        self._stop_uploads(self._uploads.keys() - wanted)
-
-    def download(self, route: StateRoute | None, get_known: Callable[[], Iterable[Tensor]]) -> dict[str, Any] | None:
-        """Run the download of `route`, and return the next state once all workers have theirs.
-
-        Args:
-            get_known: Returns tensors that need not be sent if they are part of the state.
-        """
-        if self._download is not None and (route is None or route.id != self._download.route.id):
-            self._stop_download()
+        if self._transfer is not None and (route is None or route.request != self._transfer.route.request):
+            self._stop()
         if route is None:
             return None
-        if self._download is None:
-            self._download = _RunningTransfer(self._transport, route)
-            self._download.submit(partial(_receive, route, list(get_known())))
-        download = self._download
-        outcomes = self._workers.share([download.future.done(), download.error])
+        if self._transfer is None:
+            known = get_known()
+            self._transfer = _RunningTransfer(self._transport, route)
+            self._transfer.start(partial(_receive, route, known))
+        transfer = self._transfer
+        outcomes = self._workers.share([transfer.future.done(), transfer.error])
         errors = [error for _, error in outcomes if error]
         if errors:
-            self._download_errors.append(errors[0])
-            self._stop_download()
+            self.fail(errors[0])
         if errors or not all(is_done for is_done, _ in outcomes):
             return None
-        self._download_errors.clear()
-        state: dict[str, Any] = download.future.result()
-        if route.follows:
-            download.submit(partial(_receive, route, []))
-        else:
-            self._stop_download()
+        self._errors.clear()
+        state = unpack_state(transfer.future.result())
+        transfer.start(partial(_receive, route, PackedState(b"", {})))
         return state
 
-    def resume(self) -> None:
-        """Stop the transfers that cannot run while this node trains."""
-        self._stop_uploads({key for key, upload in self._uploads.items() if not upload.route.follows})
-        self._stop_download()
-        self._forget_following()
+    def fail(self, error: str) -> None:
+        """Give up the transfer, so that the next one begins with a whole state."""
+        self._errors.append(error)
+        self.has_failed = True
+        self._stop()
 
-    def _forget_following(self) -> None:
-        self._has_followed = False
-        self._smallest_lag = math.inf
-        self._updates_without_gain = 0
+    def close(self) -> None:
+        """Stop the transfer, because this node trains, stands by or leaves."""
+        self._stop()
+        self.has_failed = False
 
-    def stop(self) -> None:
-        """Stop all transfers."""
-        self._stop_uploads(set(self._uploads))
-        self.resume()
-
-    def _stop_uploads(self, route_ids: set[str]) -> None:
-        for route_id in route_ids:
-            self._uploads.pop(route_id).stop()
-            self._closed_uploads.append(route_id)
-
-    def _stop_download(self) -> None:
-        if self._download is not None:
-            self._download.stop()
-        self._download = None
+    def _stop(self) -> None:
+        if self._transfer is not None:
+            self._transfer.stop()
+        self._transfer = None
 
 
 def _holders(route: StateRoute, rank: int) -> tuple[int, list[int]]:
@@ -260,18 +459,17 @@ def _holders(route: StateRoute, rank: int) -> tuple[int, list[int]]:
     return ranks[0], [other for other in ranks if other >= len(route.donor.shards)]
 
 
-def _send(route: StateRoute, state: dict[str, Any], channel: Channel) -> None:
-    sender, receivers = _holders(route, channel.rank)
-    if channel.rank == sender:
-        send_state(channel, receivers[:1], state)
+def _send(route: StateRoute, state: PackedState, progress: SendProgress, channel: Channel) -> None:
+    _, receivers = _holders(route, channel.rank)
+    send_state(channel, receivers[0], state, progress)
 
 
-def _receive(route: StateRoute, known: Sequence[Tensor], channel: Channel) -> dict[str, Any]:
+def _receive(route: StateRoute, known: PackedState, channel: Channel) -> PackedState:
     # A shard crosses the network once, and its first receiver passes it on within the node.
     sender, (first, *others) = _holders(route, channel.rank)
     if channel.rank != first:
         return receive_state(channel, first, known)
     state = receive_state(channel, sender, known)
-    if others:
-        send_state(channel, others, state)
+    for other in others:
+        send_state(channel, other, replace(state, tensors=dict(state.tensors)), SendProgress())
     return state

@@ -167,10 +167,6 @@ class Channel:
                 self._add_chunk(header, payload)
         return message.future
 
-    def note_work(self) -> None:
-        """Record that a transfer has made progress without moving data, such as by computing a checksum."""
-        self._transfers._last_work_time = self._transfers._clock()
-
     def abort(self, reason: str, *, is_local: bool = False) -> None:
         """Fail all members' transfers at the next tick. It takes no lock, so a signal handler may call it."""
         if self.error is None:
@@ -251,7 +247,7 @@ class Transfers:
         return channel
 
     def is_working(self) -> bool:
-        """Return whether data that this worker has asked for has arrived in the last second, or `note_work` was called.
+        """Return whether data that this worker has asked for has arrived in the last second.
 
         Every transfer has a receiver, so this shows the progress of all.
         """

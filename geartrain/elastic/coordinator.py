@@ -5,6 +5,7 @@ It never needs the server. A node that it does not hear is gone, whichever link 
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -42,6 +43,7 @@ from geartrain.elastic.transport import JobTransport
 _MAX_START_SECONDS = 10.0  # for a server that accepts the connection, and then does not answer
 _MAX_FAILED_ROUNDS = 8  # in a row. A node leaves by itself after fewer failures of its own.
 _RECENT_ROUNDS = 32
+_PAUSES_BEFORE_RETRY = 50
 _JOINING_STATES = (NodeState.WAITING, NodeState.CATCHING_UP, NodeState.CAUGHT_UP)
 
 
@@ -93,6 +95,7 @@ class Coordinator(RoundProtocol):
         self._new_id = new_id
         self._presences: dict[str, Presence] = {}  # of the nodes that are alive or have left
         self._mentioned: set[str] = set()  # the nodes whose refusal or departure is an event
+        self._pause_requests: set[str] = set()  # the nodes for which the next commit announces a pause
         self._rival: str | None = None
         self._standby = StandbySchedule()
         self._round: RoundStatus | None = None
@@ -226,8 +229,40 @@ class Coordinator(RoundProtocol):
                 waiting.append(presence)
         return waiting
 
+    def awaited_downloads(self) -> set[str]:
+        """Return the IDs of the nodes for which the members pause, or are about to."""
+        with self._lock:
+            return self._pause_requests | {node.id for node in self.latest.joining}
+
+    def request_pause(self, node_id: str, seconds: float = 0.0, exchange_seconds: float = 0.0) -> None:
+        """Pause for a node's download after the next commit, or keep pausing, if that pays. Otherwise it stands by.
+
+        See `rules.objection_to_pause` for the estimates.
+        """
+        with self._lock:
+            record = self.latest
+            waiting = {presence.node.id: presence.node for presence in self._waiting_nodes(record, _JOINING_STATES)}
+            if node_id not in waiting or record.is_finished:
+                return
+            node = waiting[node_id]
+            objection = rules.objection_to_pause(record, node, seconds, exchange_seconds)
+            if objection is None or len(record.members) < self._min_nodes:
+                if record.joiner(node_id) is None:
+                    self._pause_requests.add(node_id)
+                return
+            self._pause_requests.discard(node_id)
+            # A link may become faster. Nothing else makes a later attempt worthwhile, as fewer steps remain.
+            wait_steps = _PAUSES_BEFORE_RETRY * seconds / (record.step_seconds or seconds)
+            self._standby.add_requested(node_id, record.step + math.ceil(wait_steps))
+            record = record.without(node_id).with_event("postponed", node, self._clock(), objection)
+            self._publish(_on_standby(record, node, "costly"))
+
     def _with_joining(self, record: JobRecord, states: Sequence[NodeState]) -> JobRecord:
         waiting = self._waiting_nodes(record, states)
+        for presence in self._waiting_nodes(record, _JOINING_STATES):
+            if presence.node.id in self._pause_requests and presence not in waiting:
+                waiting.append(presence)
+        self._pause_requests.clear()
         newcomers = [presence.node for presence in waiting if record.joiner(presence.node.id) is None]
         return record.replace(joining=(*record.joining, *newcomers))
 
@@ -342,9 +377,10 @@ class Coordinator(RoundProtocol):
         return has_leaving_member or self._num_nodes() < self._min_nodes
 
     def _with_final_downloads(self, record: JobRecord) -> JobRecord:
-        """End the job, and offer its model to every node that has accepted the job and does not hang."""
+        """End the job, and offer its model to every node that needs it, has accepted the job and does not hang."""
         states = [state for state in NodeState if state is not NodeState.LEFT]
-        return self._with_joining(record.replace(phase=JobPhase.FINISHED, standby={}), states)
+        record = self._with_joining(record.replace(phase=JobPhase.FINISHED, standby={}), states)
+        return record.replace(joining=tuple(node for node in record.joining if node.needs_final_model))
 
     def _with_standby(self, record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
         """Put the members that the others can do without on standby, so that no exchange depends on them.

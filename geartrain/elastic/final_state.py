@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import torch
 import torch.distributed as dist
@@ -15,13 +15,19 @@ from geartrain.core.model.checksum import tensor_checksum
 logger = logging.getLogger(__name__)
 
 _MAIN_RANK = 0
+_TAG = 0
 
 
-def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
+def agree_on_final_tensors(
+    loop: ElasticLoop, weight: float, group: dist.ProcessGroup, receivers: Sequence[int]
+) -> dict[str, Tensor]:
     """Return the job's value of each of `loop.tensors()` that differs between the members.
 
     That is the main node's value. But floating-point buffers, such as batch-norm statistics, belong to each replica,
     and are averaged by `weight`, unless the main node's loop `has_final_model`.
+
+    Args:
+        receivers: The ranks that need the final model. The main node sends its values only to those that lack them.
 
     Raises:
         RuntimeError: If a member is lost.
@@ -34,7 +40,10 @@ def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.Process
     checksums = _gather_checksums(tensors, group)
     flag_work.wait()
     names = [name for name in tensors if len(set(checksums[name])) > 1]
-    drifted = [name for name in names if name in parameters]
+    lacking = {}
+    for name in names:
+        lacking[name] = [rank for rank in receivers if checksums[name][rank] != checksums[name][_MAIN_RANK]]
+    drifted = [name for name in names if name in parameters and lacking[name]]
     if drifted and not has_final_model:
         logger.warning(
             "%d parameter(s) differ between the nodes, such as %s; the final model has those of the main node",
@@ -50,9 +59,13 @@ def agree_on_final_tensors(loop: ElasticLoop, weight: float, group: dist.Process
     values = weighted_means(buffers, weight, group)
     works = []
     for name in names:
-        if name not in buffers:
-            values[name] = tensors[name].detach().to("cpu", copy=True)
-            works.append(group.broadcast(values[name], _MAIN_RANK))
+        if name in buffers:
+            continue
+        if group.rank() == _MAIN_RANK:
+            works += [group.send([tensors[name].detach()], rank, _TAG) for rank in lacking[name]]
+        elif group.rank() in lacking[name]:
+            values[name] = torch.empty(tensors[name].shape, dtype=tensors[name].dtype, device="cpu")
+            works.append(group.recv([values[name]], _MAIN_RANK, _TAG))
     for work in works:
         work.wait()
     return values

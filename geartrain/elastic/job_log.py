@@ -50,7 +50,7 @@ class JobLog:
             is_own_exit = event.node_id == own_id and event.kind in ("left", "refused")  # its loop says why
             if event.number > self._last_event and event.kind != "joined" and not is_own_exit:
                 logger.warning("Node %s", event)
-                if event.kind != "refused":
+                if event.kind not in ("refused", "postponed"):
                     self._has_lost_node = True
             self._last_event = max(self._last_event, event.number)
         # Only the commit after the event counts the samples.

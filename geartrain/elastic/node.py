@@ -6,7 +6,7 @@ import hashlib
 import json
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -23,6 +23,7 @@ from geartrain.core.gradients.finite import UpdateNorms
 from geartrain.core.hooks import LooksAhead, StepHooks
 from geartrain.core.membership import DelayableMembership, Members, Membership, SharedState
 from geartrain.core.model.checksum import tensor_checksum
+from geartrain.elastic.catch_up import Position, Uploads, plan_uploads
 from geartrain.elastic.channel import Transfers
 from geartrain.elastic.client import Client
 from geartrain.elastic.coordinator import Coordinator
@@ -32,10 +33,10 @@ from geartrain.elastic.invite import Invite
 from geartrain.elastic.monitor import WatchedExchange
 from geartrain.elastic.participant import Participant
 from geartrain.elastic.protocol import StepAction
-from geartrain.elastic.replay import UpdateLog, copy_state, is_worth_replaying, replay_updates
+from geartrain.elastic.replay import ReplayedState, ReplayError, UpdateLog, tensors_in
 from geartrain.elastic.replica_summary import summarize_replica
 from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeSession
-from geartrain.elastic.state_transfer import check_state
+from geartrain.elastic.state_transfer import PackedState, check_state, known_tensors
 from geartrain.elastic.workers import merge_reports
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
@@ -64,7 +65,7 @@ class _NodeMembership(DelayableMembership):
     Attributes:
         purpose, weight: Those of the open round. They are kept while it is repeated.
         exchange: That of the open round, or None if it has only this node's workers.
-        norms, is_void: See `Members`.
+        norms, is_void, results: See `Members`.
         taken_report: With look-ahead, the loop's report from the start of the round. Otherwise None.
         step: The `Acknowledgement.step` of that round.
     """
@@ -77,6 +78,7 @@ class _NodeMembership(DelayableMembership):
     exchange: WatchedExchange | None = None
     norms: UpdateNorms = field(default_factory=UpdateNorms)
     is_void: bool = False
+    results: dict[int, dict[str, Any]] | None = None
     taken_report: Report | None = None
     step: int = 0
     must_wait: bool = False
@@ -99,17 +101,29 @@ class _NodeMembership(DelayableMembership):
         return self.node.delay_round(self)
 
     def start_round(self) -> Members:
-        return self.node.start_round(self)
+        members = self.node.start_round(self)
+        self.results = None if self.node.update_log is None else {}
+        return replace(members, results=self.results)
 
     def finish_round(self, succeeded: bool) -> bool:
         is_complete = self.node.finish_round(self, succeeded)
         if is_complete and self.node.update_log is not None:
-            self.node.update_log.num_rounds += 1
+            self.node.update_log.count_round(self.shared_state)
         return is_complete
 
-    def log_update(self, update: dict[str, Any]) -> None:
+    def log_update(self, update: dict[str, Any], mean: Sequence[Tensor]) -> None:
+        results = self._take_results()
         if self.node.update_log is not None:
-            self.node.update_log.add(self.shared_state, update)
+            self.node.update_log.add_round(self.shared_state, update, mean, results)
+
+    def log_mean(self, parameters: Sequence[Tensor]) -> None:
+        results = self._take_results()
+        if self.node.update_log is not None:
+            self.node.update_log.add_mean(parameters, results)
+
+    def _take_results(self) -> list[dict[str, Any]]:
+        results = self.results or {}
+        return [results.pop(index) for index in sorted(results)]
 
 
 class JobNode(NodeSession):
@@ -123,8 +137,6 @@ class JobNode(NodeSession):
         self._is_in_step = False
         self._is_finishing = False
         self._open: _NodeMembership | None = None
-        self.update_log: UpdateLog | None = None  # while other nodes follow this one
-        self._sent_position: tuple[str, bool] | None = None  # see `_serve_state`
         self._awaits_share = False  # since it has downloaded the state
         self._requested_standby_steps = 0
         self._own_failures = 0
@@ -152,7 +164,17 @@ class JobNode(NodeSession):
         check_state(self._state())  # now, and not in the middle of the job when a node asks for it
         self._connect()
         self._shards = tuple(self._workers.share(self._shard))
-        self._is_replayable = any(self._workers.share(is_worth_replaying(self._shared_states)))
+        self._replica = ReplayedState(loop, [membership.shared_state for membership in self._memberships])
+        self._is_replayable = all(self._workers.share(self._replica.is_worth_replaying()))
+        if self.is_main:
+            self._uploads = Uploads(
+                self._transport,
+                self._workers,
+                self._replica,
+                self._state,
+                is_sender=self._shards.index(self._shard) == self._workers.rank,
+                is_replayable=self._is_replayable,
+            )
         shapes, origin = self._fingerprint_model()
         node = loop.introduce(self._own_member().replace(shards=self._shards))
         spec = loop.spec.replace(recipe={**loop.spec.recipe, "checksum of the model's shapes": shapes[:8]})
@@ -300,7 +322,9 @@ class JobNode(NodeSession):
                     self._transfer_state(decision)
             return False
         finally:
-            self._catch_up.resume()
+            self._download.close()
+            if self._uploads is not None:
+                self._uploads.resume()
             if isinstance(self._protocol, Participant):
                 self._protocol.request_download(None)
 
@@ -315,16 +339,14 @@ class JobNode(NodeSession):
     def _with_uploads(self, action: StepAction) -> NodeDecision:
         coordinator = self._protocol
         assert isinstance(coordinator, Coordinator), "this is the first worker of the main node"
-        routes = self._catch_up.plan_uploads(
-            coordinator.latest, coordinator.waiting_nodes(), is_paused=action == "pause"
-        )
+        routes = plan_uploads(coordinator.latest, coordinator.waiting_nodes(), coordinator.awaited_downloads())
         return NodeDecision(action=action, uploads=routes)
 
     def _poll_other_step(self) -> NodeDecision:
         participant = self._participant
         if participant.latest is None or participant.latest.member(self.id) is None:
             participant.node = self._loop.introduce(participant.node)
-        participant.can_catch_up = self._is_replayable and not self._catch_up.needs_pause
+        participant.can_catch_up = self._is_replayable and not self._download.has_failed
         action = participant.poll_step(is_finishing=self._is_finishing)
         record = participant.latest
         if record is None:
@@ -337,7 +359,7 @@ class JobNode(NodeSession):
             action = "download"
         if action != "download" or self._open is not None:
             return NodeDecision(action=action)
-        route = self._catch_up.plan_download(record, participant.node)
+        route = self._download.plan(record, participant.node)
         participant.request_download(None if route is None else route.request)
         return NodeDecision(action=action, download=route)
 
@@ -353,7 +375,7 @@ class JobNode(NodeSession):
     def _stand_by(self, reason: StandbyReason) -> None:
         """Wait outside the job, so that no exchange depends on this node."""
         self._requested_standby_steps = 0
-        self._catch_up.stop()
+        self._download.close()
         if self._workers.rank == 0:
             self._participant.request_download(None)
             _log_standby(reason, self._loop.spec.microbatch)
@@ -372,53 +394,53 @@ class JobNode(NodeSession):
         if self._workers.rank == 0:
             self._participant.node = self._participant.node.replace(speed=speed)
 
+    # --- the state of a joining node ----------------------------------------------------------------------------------
+
     @property
-    def _shared_states(self) -> list[SharedState]:
-        return [membership.shared_state for membership in self._memberships]
+    def update_log(self) -> UpdateLog | None:
+        """Collects this worker's updates while other nodes catch up with it."""
+        return None if self._uploads is None else self._uploads.log
 
     def _serve_state(self, decision: NodeDecision) -> None:
-        """Start the uploads of `decision`, and queue what is new for the nodes that follow this one."""
-        routes = decision.uploads
-        log = self.update_log
-        if log is not None and not log.is_complete:
-            routes = tuple(route for route in routes if not route.follows)
-        snapshot = None
-        if any(route.follows for route in routes):
-            assert self.record is not None, "this node is a member"
+        """On the main node, run the uploads of `decision`, and ask for the pauses that they need."""
+        if self._uploads is None:
+            return
+        assert self.record is not None, "the main node is always a member"
+        is_paused = decision.action == "pause"
+        look_aheads = [membership.look_ahead for membership in self._memberships]
+        is_in_round = self._open is not None or any(each.has_pending_mean for each in look_aheads if each is not None)
+        position = Position(
+            state_id=self.record.state_id,
+            step=self._loop.step,
+            is_paused=is_paused,
             # A follower can continue from here unless it would miss the start of a round, or the step of a pause.
-            can_continue = self._open is None and (decision.action == "pause" or not self.record.joining)
-            position = (self.record.state_id, can_continue)
-            has_news = self._sent_position not in (position, (self.record.state_id, True))
-            has_new_follower = self._catch_up.has_new_follower(routes)
-            if has_news or has_new_follower:
-                state = {**self._state(), "can_continue": can_continue}
-                frozen = self._frozen_tensors(state)
-                is_sender = self._shards.index(self._shard) == self._workers.rank
-                if log is not None and is_sender:
-                    self._catch_up.send_updates(log.shorten(state, frozen))
-                if has_new_follower:
-                    synchronize(self._ctx.device)
-                    snapshot = copy_state(state if is_sender else {}, frozen.values())
-                self.update_log = UpdateLog(self._shared_states)
-                self._sent_position = position
-        self._catch_up.upload(routes, self._state, snapshot)
-        if not self._catch_up.has_followers:
-            self.update_log = None
-
-    def _frozen_tensors(self, state: dict[str, Any]) -> dict[str, Tensor]:
-        parameters = dict(self._loop.model.named_parameters(remove_duplicate=False))
-        return {name: tensor for name, tensor in state["loop"]["untrained"].items() if name in parameters}
+            can_continue=not is_in_round and (is_paused or not self.record.joining),
+            is_round_logged=self._open is None or self._open.results is not None or self.update_log is None,
+        )
+        requests = self._uploads.serve(decision.uploads, position)
+        if isinstance(self._protocol, Coordinator):
+            hooks = self._memberships[0].shared_state
+            steps_per_round = hooks.steps_per_round if isinstance(hooks, StepHooks) else 1
+            for request in requests:
+                self._protocol.request_pause(request.node_id, request.seconds, request.round_seconds / steps_per_round)
 
     def _transfer_state(self, decision: NodeDecision) -> None:
-        with self._recorder.record_blocked_time("state of a node"):
-            synchronize(self._ctx.device)  # the transfers' threads do not use the loop's stream
-            self._serve_state(decision)
-            state = self._catch_up.download(decision.download, lambda: self._loop.tensors().values())
-            if state is None and self._workers.rank == 0:
-                self._transport.wait(POLL_SECONDS)
+        synchronize(self._ctx.device)  # the transfers' threads do not use the loop's stream
+        self._serve_state(decision)
+        state = self._download.poll(decision.download, self._known_tensors)
         if state is not None:
             with self.busy():
                 self._load_state(state)
+            return
+        with self._recorder.record_blocked_time("state of a node"):
+            if self._workers.rank == 0:
+                self._transport.wait(POLL_SECONDS)
+            self._workers.share(None)  # a node counts as waiting only if all its workers wait here
+
+    def _known_tensors(self) -> PackedState:
+        with self.busy():
+            tensors = [*self._loop.tensors().values(), *tensors_in(self._state())]
+            return known_tensors(tensors, self._replica.frozen_parameters)
 
     def _state(self) -> dict[str, Any]:
         """Return what a joining node needs."""
@@ -433,7 +455,10 @@ class JobNode(NodeSession):
     def _load_state(self, state: dict[str, Any]) -> None:
         record = JobRecord.model_validate_json(state["record"])
         if "updates" in state:
-            state = replay_updates(self._shared_states, state)
+            replayed = self._replay(state, record)
+            if replayed is None:
+                return
+            state = replayed
         if record.is_finished:
             self._final_tensors = state["final"]
             self._loop.load_tensors(self._final_tensors)
@@ -446,11 +471,21 @@ class JobNode(NodeSession):
         self._assignment = None
         self._note_step()
         if self._workers.rank == 0:
-            can_continue = state.get("can_continue", True)
-            self._participant.adopt(record, can_continue=can_continue)
-            if "updates" in state and self._participant.latest is not None:
-                lag = max(0, self._participant.latest.num_commits - record.num_commits)
-                self._catch_up.note_lag(lag, can_join=can_continue)
+            self._participant.adopt(record, can_continue=state["can_continue"])
+
+    def _replay(self, received: dict[str, Any], record: JobRecord) -> dict[str, Any] | None:
+        """Return the state that the updates lead to, or None if that is not the main node's on any worker."""
+        state = None
+        with suppress(ReplayError):
+            state = self._replica.replay(received)
+        if all(self._workers.share(state is not None)):
+            return state
+        reason = "repeating the main node's updates gave another result, as with an optimizer that draws random numbers"
+        self._download.fail(reason)
+        if self._workers.rank == 0:
+            logger.warning("This node downloads the state again while the others wait, because %s", reason)
+            self._participant.adopt(record, can_continue=False)
+        return None
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
@@ -715,10 +750,11 @@ class JobNode(NodeSession):
         purpose = "final model"
         while (record := self._open_round(purpose)) is not None:
             exchange, members = self._open_round_exchange(record, purpose)
+            receivers = [rank for rank, node in enumerate(members.nodes) if record.members[node].needs_final_model]
             tensors = {}
             report = None
             with suppress(RuntimeError):
-                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members.group)
+                tensors = agree_on_final_tensors(self._loop, self._replica_weight(), members.group, receivers)
                 report = Report()
             if self._finish_exchange(exchange, report, ends_job=True):
                 self._loop.load_tensors(tensors)
@@ -761,6 +797,8 @@ def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:
 def _log_standby(reason: StandbyReason, unit: int | None) -> None:
     if reason == "late":
         logger.warning("This node was left out of the job because it was late, and will join again soon")
+        return
+    if reason == "costly":  # the main node's event has the numbers
         return
     cause = "the others are faster without it"
     if reason == "slow" and unit is not None:

@@ -118,7 +118,7 @@ class Participant(RoundProtocol):
         return "wait"
 
     def _poll_end(self, record: JobRecord) -> StepAction:
-        if self._has_state(record):
+        if self._has_state(record) or not self.node.needs_final_model:
             self.record = record
             return "end"
         if record.joiner(self.node.id) is None or self._seconds_without_main > SILENCE_SECONDS:

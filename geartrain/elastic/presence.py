@@ -52,10 +52,10 @@ class RoundStatus(Message):
 
 
 class DownloadRequest(Message):
-    """Asks the main node for the state, on the channel `id`. With `follows`, also for all later updates."""
+    """Asks the main node for the state, on the channel `id`. With `is_final`, only for the final model."""
 
     id: Identifier
-    follows: bool = False
+    is_final: bool = False
 
 
 class Presence(Message):

@@ -7,7 +7,9 @@ import re
 from collections.abc import Mapping, Sequence
 
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
+from geartrain.common.number_format import format_duration
 from geartrain.common.recipe import Recipe, recipe_differences
+from geartrain.common.units import format_time
 from geartrain.core.splits import share_ranges
 from geartrain.elastic.review import review_clipping, review_learning_rates, review_replicas, review_updates
 from geartrain.elastic.shares import MIN_SPEEDUP, Capacity, divide, predicted_speedup
@@ -15,6 +17,8 @@ from geartrain.elastic.shares import MIN_SPEEDUP, Capacity, divide, predicted_sp
 MIN_DEADLINE_SECONDS = 30.0
 
 _DEADLINE_FACTOR = 3
+_FOUR_BIT_FRACTION = 4.25 / 32
+_FREE_PAUSE_SECONDS = 2.0  # the estimate of a shorter one is mostly noise
 _SMOOTHING_SECONDS = 10.0
 
 _SUSTAINED_STEPS = 10
@@ -61,6 +65,39 @@ def round_deadline(record: JobRecord, step: int, own_seconds: float) -> float:
         if member.speed:
             step_seconds = max(step_seconds, len(member.share) / member.speed)
     return max(MIN_DEADLINE_SECONDS, _DEADLINE_FACTOR * num_steps * step_seconds)
+
+
+def objection_to_pause(record: JobRecord, node: Member, seconds: float, exchange_seconds: float) -> str | None:
+    """Return why the members should not wait for the download of `node`, or None if the remaining steps repay that.
+
+    Args:
+        seconds: The length of the pause.
+        exchange_seconds: The time per step that the node's link needs for the rounds.
+    """
+    spec = record.spec
+    # Such a node adds samples that the job would otherwise not train on.
+    lacks_samples = spec.batch is None or sum(len(member.share) for member in record.members) < spec.batch
+    if seconds <= _FREE_PAUSE_SECONDS or record.step_seconds is None or lacks_samples or node.local_samples is not None:
+        return None
+    speeds = [member.speed for member in record.members if member.speed]
+    fraction = 1 / (len(record.members) + 1)
+    if speeds and node.speed:
+        fraction = node.speed / (node.speed + sum(speeds))
+    if spec.chooser is not None and "codec" not in spec.strategy:  # `auto` changes to four bits for a new member
+        exchange_seconds *= _FOUR_BIT_FRACTION
+    saved_per_step = min(fraction * record.step_seconds, record.step_seconds - exchange_seconds)
+    if saved_per_step <= 0:
+        return (
+            f"its link needs {format_time(exchange_seconds)} per step for the exchange, "
+            f"but a step takes only {format_time(record.step_seconds)} without it"
+        )
+    if spec.steps is None or saved_per_step * (spec.steps - record.step) > seconds:
+        return None
+    saved = saved_per_step * max(0, spec.steps - record.step)
+    return (
+        f"its download would pause the job for {format_duration(seconds)}, "
+        f"but it would save only {format_duration(saved)} in the remaining steps"
+    )
 
 
 def add_member(record: JobRecord, node: Member, now: float) -> JobRecord:

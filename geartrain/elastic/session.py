@@ -7,6 +7,7 @@ whole. Every worker has its own connection for tensors.
 from __future__ import annotations
 
 import math
+import os
 import secrets
 import socket
 import time
@@ -24,7 +25,7 @@ from geartrain.common.progress import note_progress
 from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.membership import Members
-from geartrain.elastic.catch_up import StateRoute, StateTransfers
+from geartrain.elastic.catch_up import Download, StateRoute, Uploads
 from geartrain.elastic.channel import MAIN_PREFIX
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.group import ElasticGroup
@@ -41,6 +42,7 @@ from geartrain.elastic.protocol import (
     StepAction,
     random_id,
 )
+from geartrain.elastic.script_environment import END_FILE_VARIABLE
 from geartrain.elastic.transport import JobTransport, Role
 from geartrain.elastic.workers import NodeWorkers, WorkerHeartbeats
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
@@ -113,6 +115,7 @@ class NodeSession(ElasticNode):
         self._is_connected = False
         self._protocol: RoundProtocol | None = None  # only on the first worker, like the log
         self._log: JobLog | None = None
+        self._uploads: Uploads | None = None  # only on the main node, once it has begun
         self._shard = 0
         self._saved: Mapping[str, Any] = {}
         self._leave_time = math.inf
@@ -136,7 +139,7 @@ class NodeSession(ElasticNode):
         role: Role = "main" if self.is_main else "node"
         rank = self._workers.rank
         self._transport = self._create_transport(worker_address(self.id, rank), role if rank == 0 else "worker")
-        self._catch_up = StateTransfers(self._transport, self._workers)
+        self._download = Download(self._transport, self._workers)
         if rank == 0 and not self.is_main:
             self._use_protocol(Participant(self._transport, self._own_member(), timeout=self._timeout))
         heartbeats = WorkerHeartbeats(self._ctx, self.id)
@@ -150,6 +153,7 @@ class NodeSession(ElasticNode):
             device=device_name(self._ctx.device),
             shards=(0,) * self._ctx.num_workers,
             free_memory=psutil.virtual_memory().available // self._ctx.num_workers,
+            needs_final_model=self.is_main or not os.environ.get(END_FILE_VARIABLE),
         )
 
     def _use_protocol(self, protocol: RoundProtocol) -> None:
@@ -324,7 +328,10 @@ class NodeSession(ElasticNode):
             self._report_error(error)
         if self._is_connected:
             self._is_connected = False
-            self._catch_up.stop()
+            self._download.close()
+            if self._uploads is not None:
+                self._uploads.close()
+            self._uploads = None
             self._monitor.close()
             self._transport.close()
         self._protocol = None

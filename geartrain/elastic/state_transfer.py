@@ -1,107 +1,247 @@
 """Sends a nested state as JSON and the bytes of its tensors. Nothing that is received is unpickled.
 
-The JSON lists the tensors by checksum, and the receiver asks only for those that it does not have, so frozen weights
-do not travel.
+The JSON lists the tensors by checksum, and the receiver asks only for those that it does not have. So frozen and
+pretrained weights do not travel. The training thread packs and unpacks a state, and any thread may transfer it.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import tempfile
+import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from geartrain.checkpoint.staging import stage_state
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.task.resident_memory import release_mapped_pages
 from geartrain.elastic.channel import Channel
 
 _TAG = 0
 _MAX_TEXT_BYTES = 2**28
-_MAX_BYTES_IN_FLIGHT = 2**26  # bounds the copies of a GPU's tensors in CPU memory
+_MAX_BYTES_IN_FLIGHT = 2**26
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
+
+# A tensor travels in pieces. Small ones show the rate of a slow link early, and large ones cost less CPU time.
+_PIECES_PER_STATE = 256
+_MIN_PIECE_BYTES = 2**18
+_MAX_PIECE_BYTES = 2**24
+
+
+@dataclass
+class PackedState:
+    """A state in the form in which it travels.
+
+    Attributes:
+        structure: Its JSON.
+        tensors: Its tensors, by checksum.
+        copied: The checksums of the tensors that belong to this object. The others are the model's or the optimizer's.
+        frozen: Those of the model's frozen parameters.
+    """
+
+    structure: bytes
+    tensors: dict[str, Tensor]
+    copied: set[str] = field(default_factory=set)
+    frozen: set[str] = field(default_factory=set)
+
+    @property
+    def copied_bytes(self) -> int:
+        """The size of the tensors that belong to this object."""
+        return sum(self.tensors[checksum].nbytes for checksum in self.copied)
+
+
+@dataclass
+class SendProgress:
+    """How far the states for one receiver have got. Another thread may read it.
+
+    Attributes:
+        pending_bytes: What remains of the current state.
+        largest_bytes: The size of the largest state so far.
+        sent_bytes, seconds: What has arrived of all states, and the time that this took.
+    """
+
+    pending_bytes: int = 0
+    largest_bytes: int = 0
+    sent_bytes: int = 0
+    seconds: float = 0.0
+
+    def expect(self, nbytes: int) -> None:
+        """Set the size of the current state."""
+        self.pending_bytes = nbytes
+        self.largest_bytes = max(self.largest_bytes, nbytes)
 
 
 def check_state(state: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError` if `send_state` would."""
+    """Raise `ConfigurationError` if `pack_state` would."""
     _dump_state(state, lambda tensor: {})
 
 
-def send_state(channel: Channel, peers: Sequence[int], state: Mapping[str, Any]) -> None:
-    """Send `state` to each of `peers`. Of a DTensor, they get the local shard.
+def pack_state(
+    state: Mapping[str, Any], *, copy: bool, frozen: Iterable[Tensor] = (), owned: Iterable[Tensor] = ()
+) -> PackedState:
+    """Return `state` for `send_state`. Of a DTensor, it has the local shard.
+
+    Args:
+        copy: Whether to copy the tensors to host memory, so that training can continue.
+        frozen: The model's frozen parameters.
+        owned: Tensors that are copies already.
 
     Raises:
-        RuntimeError: If a peer is lost.
         ConfigurationError: If the state holds anything but tensors and plain values.
     """
-    tensors: dict[str, Tensor] = {}
+    frozen_addresses = {local_tensor(tensor).data_ptr() for tensor in frozen}
+    owned_ids = {id(tensor) for tensor in owned}
+    packed = PackedState(b"", {})
 
     def describe(value: Tensor) -> dict[str, Any]:
         tensor = local_tensor(value)
         checksum = tensor_checksum(tensor)
-        tensors[checksum] = tensor
-        channel.note_work()
-        return {"$tensor": [checksum, str(tensor.dtype), list(tensor.shape)]}
+        is_frozen = tensor.data_ptr() in frozen_addresses
+        if checksum not in packed.tensors:
+            if id(value) in owned_ids:
+                packed.copied.add(checksum)
+            elif copy or tensor.is_mps:  # only the training thread may use Apple's GPU
+                tensor = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+                packed.copied.add(checksum)
+            packed.tensors[checksum] = tensor
+            if is_frozen:
+                packed.frozen.add(checksum)
+        elif not is_frozen:
+            packed.frozen.discard(checksum)
+        return {"$tensor": [checksum, str(tensor.dtype), list(tensor.shape), is_frozen]}
 
-    structure = _dump_state(state, describe)
-    for peer in peers:
-        channel.send(peer, _TAG, structure)
-    for peer in peers:
-        try:
-            wanted = [tensors[checksum] for checksum in load_tagged_json(_receive_text(channel, peer))]
-        except (ValueError, KeyError, TypeError) as error:
-            raise RuntimeError(f"a peer has sent an invalid request: {error}") from error
-        _send_tensors(channel, peer, wanted)
+    packed.structure = _dump_state(state, describe)
+    return packed
 
 
-def receive_state(channel: Channel, peer: int, known: Iterable[Tensor]) -> dict[str, Any]:
-    """Return the state that `peer` sends, with new tensors on the CPU. Raises `RuntimeError` if that fails.
+def stage_snapshot(state: PackedState) -> bool:
+    """Copy the tensors of `state` that training changes, to a temporary file if possible. Return if there was room."""
+    changing = {key: state.tensors[key] for key in state.tensors.keys() - state.frozen - state.copied}
+    copies = stage_state(changing, Path(tempfile.gettempdir()))
+    if copies is not None:
+        state.tensors.update(copies)
+        state.copied.update(copies)
+    return copies is not None
+
+
+def known_tensors(tensors: Iterable[Tensor], frozen: Iterable[Tensor]) -> PackedState:
+    """Return a receiver's `tensors`, of which some are `frozen` parameters, for `receive_state`."""
+    frozen_addresses = {local_tensor(tensor).data_ptr() for tensor in frozen}
+    known = PackedState(b"", {})
+    seen = set()
+    for tensor in map(local_tensor, tensors):
+        view = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape)
+        if view in seen:
+            continue
+        seen.add(view)
+        checksum = tensor_checksum(tensor)
+        if checksum in known.tensors:  # one of the two may be overwritten
+            known.frozen.discard(checksum)
+        elif tensor.data_ptr() in frozen_addresses:
+            known.frozen.add(checksum)
+        known.tensors[checksum] = tensor
+    return known
+
+
+def unpack_state(packed: PackedState) -> dict[str, Any]:
+    """Return the state that was received. Its tensors are new ones on the CPU, except for frozen parameters."""
+    unused = set(packed.copied)
+
+    def take(entry: list[Any]) -> Tensor:
+        checksum, _, _, is_frozen = entry
+        if is_frozen and checksum in packed.frozen:
+            return packed.tensors[checksum]
+        # Equal tensors, such as an optimizer's step counts, must not share memory.
+        tensor = packed.tensors[checksum].to("cpu", copy=checksum not in unused)
+        unused.discard(checksum)
+        return tensor
+
+    return dict(load_tagged_json(packed.structure, {"$tensor": take, "$array": lambda tensor: tensor.numpy()[()]}))
+
+
+def send_state(channel: Channel, peer: int, state: PackedState, progress: SendProgress) -> None:
+    """Send `state`, and remove its tensors as they leave. Raises `RuntimeError` if the peer is lost."""
+    channel.send(peer, _TAG, state.structure)
+    try:
+        wanted = deque(state.tensors[checksum] for checksum in load_tagged_json(_receive_text(channel, peer)))
+    except (ValueError, KeyError, TypeError) as error:
+        raise RuntimeError(f"a peer has sent an invalid request: {error}") from error
+    state.tensors.clear()
+    total_bytes = sum(tensor.nbytes for tensor in wanted)
+    progress.expect(total_bytes)
+    begin = time.monotonic() - progress.seconds
+    in_flight = deque[tuple[Future[None], Tensor]]()
+
+    def wait_for_oldest() -> None:
+        future, piece = in_flight.popleft()
+        future.result()
+        release_mapped_pages(piece)
+        progress.pending_bytes -= len(piece)
+        progress.sent_bytes += len(piece)
+        progress.seconds = time.monotonic() - begin
+
+    queued_bytes = 0
+    while wanted:
+        for piece in _pieces(wanted.popleft().contiguous(), total_bytes):
+            in_flight.append((channel.send(peer, _TAG, piece.cpu().numpy().data), piece))
+            queued_bytes += len(piece)
+            while queued_bytes - (total_bytes - progress.pending_bytes) > _MAX_BYTES_IN_FLIGHT:
+                wait_for_oldest()
+    while in_flight:
+        wait_for_oldest()
+
+
+def receive_state(channel: Channel, peer: int, known: PackedState) -> PackedState:
+    """Return the state that `peer` sends. Raises `RuntimeError` if that fails.
 
     Args:
-        known: Tensors that may be part of the state, and are then copied instead of sent.
+        known: Tensors that may be part of the state, and are then not sent; see `known_tensors`.
     """
     structure = _receive_text(channel, peer)
-    tensors = {}
-    for tensor in map(local_tensor, known):
-        tensors[tensor_checksum(tensor)] = tensor
-        channel.note_work()
     missing: dict[str, tuple[torch.dtype, list[int]]] = {}
 
     def note_if_missing(entry: list[Any]) -> None:
-        checksum, dtype, shape = entry
-        if checksum not in tensors:
+        checksum, dtype, shape, _ = entry
+        if checksum not in known.tensors:
             missing[checksum] = (_DTYPES[dtype], shape)
 
     try:
-        load_tagged_json(structure, {"$tensor": note_if_missing, "$array": lambda _: None})
-        sizes = {checksum: math.prod(shape) * dtype.itemsize for checksum, (dtype, shape) in missing.items()}
-        if sum(sizes.values()) > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
-            raise ValueError(f"its {sum(sizes.values())} bytes exceed the memory of this machine")
-        messages = {checksum: channel.receive(peer, _TAG, size, exact=True) for checksum, size in sizes.items()}
-        channel.send(peer, _TAG, dump_tagged_json(list(missing), dict))
-        for checksum, (dtype, shape) in missing.items():
-            data = messages[checksum].result()
-            flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
-            tensors[checksum] = flat.view(shape)
-        unused = set(missing)
-
-        def take(entry: list[Any]) -> Tensor:
-            # Equal tensors, such as an optimizer's step counts, must not share memory.
-            checksum = entry[0]
-            tensor = tensors[checksum].detach().to("cpu", copy=checksum not in unused)
-            unused.discard(checksum)
-            return tensor
-
-        return dict(load_tagged_json(structure, {"$tensor": take, "$array": lambda tensor: tensor.numpy()[()]}))
+        dict(load_tagged_json(structure, {"$tensor": note_if_missing, "$array": lambda _: None}))
+        total_bytes = sum(math.prod(shape) * dtype.itemsize for dtype, shape in missing.values())
+        if total_bytes > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
+            raise ValueError(f"its {total_bytes} bytes exceed the memory of this machine")
+        tensors = {key: torch.empty(shape, dtype=dtype, device="cpu") for key, (dtype, shape) in missing.items()}
     except (ValueError, KeyError, TypeError) as error:
         raise RuntimeError(f"a peer has sent an invalid state: {error}") from error
+    messages = deque[tuple[Tensor, Future[memoryview]]]()
+    for tensor in tensors.values():
+        for piece in _pieces(tensor, total_bytes):
+            messages.append((piece, channel.receive(peer, _TAG, len(piece), exact=True)))
+    channel.send(peer, _TAG, dump_tagged_json(list(missing), dict))
+    while messages:
+        piece, message = messages.popleft()
+        piece.numpy()[:] = np.asarray(message.result())
+    return PackedState(structure, {**known.tensors, **tensors}, copied=set(tensors), frozen=known.frozen)
+
+
+def _pieces(tensor: Tensor, total_bytes: int) -> Iterator[Tensor]:
+    """Yield views of the bytes of a contiguous tensor."""
+    size = min(max(total_bytes // _PIECES_PER_STATE, _MIN_PIECE_BYTES), _MAX_PIECE_BYTES)
+    data = tensor.resolve_conj().resolve_neg().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    for start in range(0, len(data), size):
+        yield data[start : start + size]
 
 
 def _dump_state(state: Mapping[str, Any], describe: Callable[[Tensor], dict[str, Any]]) -> bytes:
@@ -116,22 +256,6 @@ def _dump_state(state: Mapping[str, Any], describe: Callable[[Tensor], dict[str,
         return describe(value)
 
     return dump_tagged_json(state, encode)
-
-
-def _send_tensors(channel: Channel, peer: int, tensors: Sequence[Tensor]) -> None:
-    in_flight = deque[tuple[Future[None], int]]()
-    bytes_in_flight = 0
-    for tensor in tensors:
-        copy = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
-        copy.view(tensor.shape).copy_(tensor.detach())
-        in_flight.append((channel.send(peer, _TAG, copy.view(torch.uint8).numpy().data), copy.nbytes))
-        bytes_in_flight += copy.nbytes
-        while bytes_in_flight > _MAX_BYTES_IN_FLIGHT:
-            future, size = in_flight.popleft()
-            future.result()
-            bytes_in_flight -= size
-    for future, _ in in_flight:
-        future.result()
 
 
 def _receive_text(channel: Channel, peer: int) -> bytes:

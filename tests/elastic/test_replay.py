@@ -1,7 +1,6 @@
 """Elastic jobs of `local_sgd` between threads, with a node whose download takes several rounds."""
 
 import copy
-import threading
 
 import pytest
 import torch
@@ -12,10 +11,9 @@ import geartrain as gt
 from geartrain.common.job_record import JobSpec
 from geartrain.core.elastic import ElasticLoop
 from geartrain.core.hooks import TrainingLoop
-from geartrain.elastic import catch_up, replay
-from geartrain.elastic.presence import NodeState
+from tests.elastic.late_node import LateNode
 from tests.elastic.memory import MemoryServer
-from tests.elastic.test_node import PATIENCE, in_thread, wait_until
+from tests.elastic.test_node import PATIENCE, in_thread
 
 BATCH = 6
 PERIOD = 4
@@ -45,42 +43,23 @@ def create_optimizer(model):
 class LocalNode:
     """Trains at once, and calls `events[step]` before that step. `shares` has its range of each step's batch."""
 
-    def __init__(self, server, model, strategy, events):
+    def __init__(self, server, model, strategy, on_step):
         ctx = server.create_context()
         self.node = ctx.elastic
         self.model = copy.deepcopy(model)
         self.shares = {}
-        self.snapshots = 0
-        self.pauses = set()
-        self._events = events
+        self._on_step = on_step
         self._optimizer = create_optimizer(self.model)
         loop = TrainingLoop(model=self.model, optimizer=self._optimizer, batch_weight=lambda: 1.0)
         self.hooks = gt.strategies.parse(strategy).attach(ctx, loop)
         self.loop = ElasticLoop(self.model, [self._optimizer], JobSpec(strategy=strategy, batch=BATCH, steps=STEPS))
         self.node.begin(self.loop)
-        self._watch_transfers()
         self._future = in_thread(self._train)
-
-    def _watch_transfers(self):
-        transfer_state = self.node._transfer_state
-        load_state = self.node._load_state
-
-        def transfer(decision):
-            if decision.action == "pause":
-                self.pauses.add(self.loop.step)
-            transfer_state(decision)
-
-        def load(state):
-            self.snapshots += "updates" not in state
-            load_state(state)
-
-        self.node._transfer_state = transfer
-        self.node._load_state = load
 
     def _train(self):
         try:
             while (assignment := self.node.begin_step()) is not None:
-                self._events.get(assignment.step, lambda node: None)(self)
+                self._on_step(self, assignment.step)
                 if assignment.fraction:
                     self.shares[assignment.step] = (assignment.start, assignment.stop)
                     backward(self.model, assignment.step, assignment.start, assignment.stop)
@@ -107,32 +86,16 @@ class LocalNode:
 
 def run_with_late_node(monkeypatch, model, strategy, arrival, second_events=None):
     """The second node asks for the state in step 5. Nothing arrives before the first has begun step `arrival`."""
-    monkeypatch.setattr(replay, "MIN_REPLAY_BYTES", 0)
-    is_training = threading.Event()
-    has_arrived = threading.Event()
-    receive_state = catch_up.receive_state
-
-    def receive_late(channel, *arguments):
-        wait_until(lambda: has_arrived.is_set() or channel.error or server.record.joining)
-        return receive_state(channel, *arguments)
-
-    def wait_for_request(first):
-        is_training.set()
-        wait_until(lambda: any(presence.download for presence in server.presences()))
-
-    def let_arrive(first):
-        has_arrived.set()
-        wait_until(lambda: any(presence.state is not NodeState.CATCHING_UP for presence in server.presences()))
-
-    monkeypatch.setattr(catch_up, "receive_state", receive_late)
+    events = second_events or {}
     with MemoryServer() as server:
-        first = LocalNode(server, model, strategy, {5: wait_for_request, arrival: let_arrive})
-        assert is_training.wait(PATIENCE)
-        second = LocalNode(server, model, strategy, second_events or {})
+        late = LateNode(monkeypatch, server, asks=5, arrives=arrival)
+        first = LocalNode(server, model, strategy, lambda node, step: late.before_step(step))
+        late.wait_until_due()
+        second = LocalNode(server, model, strategy, lambda node, step: events.get(step, lambda node: None)(node))
         assert torch.equal(second.weights(), first.weights())
         assert {event.kind for event in server.record.events} == {"joined"}
     assert second.shares
-    return first, second
+    return first, second, late
 
 
 def plain_diloco(model, nodes):
@@ -158,15 +121,16 @@ def plain_diloco(model, nodes):
 
 
 def test_a_late_node_replays_the_rounds_that_it_missed_and_nobody_pauses(monkeypatch, model):
-    first, second = run_with_late_node(monkeypatch, model, "diloco:period=4", arrival=14)
-    assert (first.pauses, second.snapshots, min(second.shares)) == (set(), 1, 16)
+    first, second, late = run_with_late_node(monkeypatch, model, "diloco:period=4", arrival=14)
+    assert (late.pauses, late.snapshots, min(second.shares)) == (set(), 1, 16)
     torch.testing.assert_close(first.weights(), plain_diloco(model, [first, second]), rtol=0, atol=1e-12)
 
 
 @pytest.mark.extended
 def test_the_members_pause_once_for_a_node_that_falls_too_far_behind(monkeypatch, model):
-    first, second = run_with_late_node(monkeypatch, model, "diloco:period=4", arrival=30)
-    assert len(first.pauses) == 1
+    monkeypatch.setattr("geartrain.elastic.catch_up._MIN_BACKLOG_BYTES", 0)
+    first, second, late = run_with_late_node(monkeypatch, model, "diloco:period=4", arrival=STEPS)
+    assert (len(late.pauses), late.snapshots) == (1, 1)
     torch.testing.assert_close(first.weights(), plain_diloco(model, [first, second]), rtol=0, atol=1e-12)
 
 
@@ -186,8 +150,16 @@ def test_the_members_pause_once_for_a_node_that_falls_too_far_behind(monkeypatch
     ],
 )
 def test_replicas_are_equal_after_a_replay(monkeypatch, model, strategy, pauses):
-    first, _ = run_with_late_node(monkeypatch, model, strategy, arrival=10)
-    assert len(first.pauses) == pauses
+    _, _, late = run_with_late_node(monkeypatch, model, strategy, arrival=10)
+    assert (len(late.pauses), late.snapshots) == (pauses, 1)
+
+
+@pytest.mark.extended
+def test_the_missed_rounds_travel_encoded(monkeypatch, model):
+    _, _, late = run_with_late_node(monkeypatch, model, "local_sgd:period=4,codec=int2", arrival=30)
+    model_bytes = parameters_to_vector(model[1:].parameters()).nbytes
+    assert late.snapshot_bytes == model_bytes
+    assert 0 < late.update_bytes < 0.3 * model_bytes  # six rounds
 
 
 @pytest.mark.extended
@@ -204,7 +176,7 @@ def test_a_delayed_round_that_nodes_repeat_in_different_steps_has_the_same_resul
         second.hooks.wait_for_transfers()  # as for a checkpoint
 
     strategy += ",period=4,delay=2"
-    expected, _ = run_with_late_node(monkeypatch, model, strategy, arrival=10)
+    expected, _, _ = run_with_late_node(monkeypatch, model, strategy, arrival=10)
     monkeypatch.undo()
-    first, _ = run_with_late_node(monkeypatch, model, strategy, arrival=10, second_events={24: fail_and_wait_early})
+    first, _, _ = run_with_late_node(monkeypatch, model, strategy, arrival=10, second_events={24: fail_and_wait_early})
     assert torch.equal(first.weights(), expected.weights())

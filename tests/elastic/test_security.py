@@ -26,7 +26,7 @@ from geartrain.elastic.chunks import ChunkHeader, FrameKind
 from geartrain.elastic.connection import subject
 from geartrain.elastic.credentials import create_credentials
 from geartrain.elastic.invite import InviteRejectedError, InviteRevokedError, connect, split_address
-from geartrain.elastic.state_transfer import receive_state
+from geartrain.elastic.state_transfer import PackedState, receive_state
 from geartrain.trainer.run.config import TrainConfig
 from tests.elastic.test_client import heard, join, on_raw_connection, wait_until
 
@@ -233,7 +233,7 @@ def test_pickled_state_is_not_loaded(job_server, tmp_path):
         sender, receiver = join(stack, job_server.invite)
         sender.channel("state", ["a", "b"]).send(1, 0, pickle.dumps(Payload()))
         with pytest.raises(RuntimeError, match="invalid state"):
-            receive_state(receiver.channel("state", ["a", "b"]), 0, [])
+            receive_state(receiver.channel("state", ["a", "b"]), 0, PackedState(b"", {}))
     assert not (tmp_path / "created").exists()
 
 

@@ -27,7 +27,7 @@ from geartrain.comm.codecs.base import (
     unpad_tensors,
 )
 from geartrain.comm.exchange.aggregators import Aggregator
-from geartrain.comm.exchange.base import Exchange, Phases, Reduction
+from geartrain.comm.exchange.base import EncodedSum, Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Gather, Transfer, Transpose
 
 
@@ -83,6 +83,8 @@ class AllToAll(Exchange):
         def finish() -> None:
             result = _decode_rows(codec, received, payload, padded_spec)
             unpad_tensors(result, reduction.spec, codec.tensor_multiple, reduction.flat)
+            if reduction.keeps_result:
+                reduction.result = EncodedSum([_unpack_rows(received, payload)], padded_spec, result.dtype)
 
         return finish
 
@@ -98,12 +100,18 @@ def _pack_rows(payload: Payload, count: int) -> Tensor:
     return torch.cat([tensor.reshape(count, -1).view(torch.uint8) for tensor in payload.sent], dim=1)
 
 
-def _decode_rows(codec: Codec, rows: Tensor, like: Payload, spec: BucketSpec) -> Tensor:
-    """Return the concatenated values of `rows`. Blocks are independent, so rows of several workers decode as one."""
+def _unpack_rows(rows: Tensor, like: Payload) -> Payload:
+    """Invert `_pack_rows`. Blocks are independent, so the rows of several workers make up one payload."""
     columns = rows.split([tensor.nbytes // len(rows) for tensor in like.sent], dim=1)
     sent = []
     for column, template in zip(columns, like.sent, strict=True):
         sent.append(column.reshape(-1).view(template.dtype).view(template.shape))
+    return Payload(tuple(sent), like.shared)
+
+
+def _decode_rows(codec: Codec, rows: Tensor, like: Payload, spec: BucketSpec) -> Tensor:
+    """Return the concatenated values of `rows`."""
+    payload = _unpack_rows(rows, like)
     values = torch.empty(spec.numel, dtype=at_least_fp32(spec.dtype), device=spec.device)
-    codec.decode(Payload(tuple(sent), like.shared), spec, values)
+    codec.decode(payload, spec, values)
     return values

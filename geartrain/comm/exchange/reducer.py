@@ -180,8 +180,8 @@ class Reducer:
     def start(self, index: int, flat: Tensor, weight: float, members: Members, *, applied_weight: float = 1.0) -> None:
         """Start to replace `flat`, the values of bucket `index`, with the members' weighted mean or aggregate.
 
-        It does not report a lost member. Only a pipeline without a task blocks here. A member that is alone encodes and
-        sends nothing.
+        It does not report a lost member. Only a pipeline without a task blocks here. A member that is alone sends
+        nothing, and encodes only if its `Members.results` are needed.
 
         Args:
             weight: This worker's weight. The members' weights must sum to 1, unless `ctx.members_can_change`. A
@@ -226,7 +226,7 @@ class Reducer:
     def _is_alone(self, members: Members) -> bool:
         """Return whether there is nobody to send to. A single member still needs a server that holds the model."""
         needs_server = self._model_client is not None and self._model_client.is_member
-        return members.group.size() == 1 and not needs_server
+        return members.group.size() == 1 and not needs_server and members.results is None
 
     def _open_round(self) -> None:
         if not self._is_round_open:
@@ -335,6 +335,7 @@ class Reducer:
             num_members=members.group.size(),
             normalizes_weights=self._members_can_change,
             mixes_devices=members.mixes_devices,
+            keeps_result=members.results is not None,
             server_log=self._server_log,
             model_update=None if client is None else client.update(index),
             initial_weights=None if client is None else client.initial_weights(index),
@@ -380,6 +381,10 @@ class Reducer:
             bucket.finish()
         if bucket.members.norms is not None:
             bucket.members.norms.add_result(bucket.reduction.flat)
+        if bucket.members.results is not None:
+            from geartrain.comm.exchange.results import export_result  # only elastic jobs need it
+
+            bucket.members.results[bucket.index] = export_result(bucket.reduction)
 
     def _launch_later_phases(self, started: Sequence[StartedBucket]) -> None:
         """Launch every bucket's last transfer before waiting for any, so that they overlap with decoding."""

@@ -348,6 +348,7 @@ class DDPHooks(GradientSyncHooks):
                 succeeded = False
             if self._membership.finish_round(succeeded):
                 self._reducer.commit_round()
+                self._membership.log_mean(self._parameters)
                 if has_rejoined and self._ctx.elastic is not None and self._momentum is not None:
                     for velocity in self._momentum.velocities:  # It contains the rejected gradient.
                         velocity.zero_()

@@ -5,7 +5,8 @@
     after backward t+1   take the result. If the round has failed, send the kept gradients again, with new weights
 
 No step is repeated, so the samples of a lost node are dropped and counted. The other nodes' part of each mean is kept.
-A worker that is alone in its round steps with its own gradients, as it would outside of the job.
+A worker that is alone in its round steps with its own gradients, as it would outside of the job. While a
+node catches up with it, it encodes them first.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
             self._clear_gradients()
 
         self._members = self._membership.start_round()
-        while self._members.group.size() == 1 and self._in_flight is None:
+        while self._members.group.size() == 1 and self._members.results is None and self._in_flight is None:
             if self._finish_round_alone(weight):
                 return
             self._members = self._membership.start_round()
@@ -213,6 +214,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
 
     def _finish_round(self, round_: _Round) -> None:
         self._reducer.commit_round()
+        self._membership.log_mean([parameter for layout in self._layouts for parameter in layout.parameters])
         round_.step.is_skipped = self._membership.is_skipped
         if self._exchanges_copies:
             self._exchanged.load_flats(round_.flats)

@@ -189,6 +189,11 @@ class LookAheadHooks(StepHooks):
         return self
 
     @property
+    def has_pending_mean(self) -> bool:
+        """See `LooksAhead`."""
+        return self._in_flight is not None
+
+    @property
     def in_flight(self) -> StepSettings | None:
         """The step whose mean has not been applied or handed to the loop."""
         return self._in_flight

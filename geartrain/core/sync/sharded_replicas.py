@@ -108,6 +108,14 @@ class LocalShardStepHooks(StepHooks):
     def has_equal_replicas(self) -> bool:
         return self._inner.has_equal_replicas
 
+    @property
+    def steps_per_round(self) -> int:
+        return self._inner.steps_per_round
+
+    def load_shared_weights(self) -> bool:
+        self._shards.refresh_views()
+        return self._inner.load_shared_weights()
+
     def before_forward(self) -> None:
         self._inner.before_forward()
 

@@ -248,7 +248,6 @@ class Machine:
         environment = os.environ | manifest.environment
         environment |= script_environment(environment, end_file=end_file, strategy=manifest.strategy)
         environment.update(GEARTRAIN_JOIN=str(self._folder / "invite"), PYTHONUNBUFFERED="1", PWD=str(folder))
-        environment["GEARTRAIN_HELPER"] = "1"
         environment.pop("GEARTRAIN_MAIN", None)
         environment.pop(RESUME_VARIABLE, None)
 

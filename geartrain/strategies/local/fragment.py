@@ -136,8 +136,8 @@ class Fragment:
         return all(torch.equal(parameter, theta.to(parameter.dtype)) for parameter, theta in self.theta.param_views())
 
     def update_tensors(self) -> list[Tensor]:
-        """Return the tensors that `outer_step` reads, besides the shared state."""
-        return self.messages.flats
+        """Return the tensors that `outer_step` reads, besides the shared state and the mean in `messages`."""
+        return []
 
     def unmerged_state(self) -> list[Tensor]:
         """Return the tensors that `merge` needs besides the shared model."""

@@ -649,6 +649,18 @@ class LocalSGDHooks(StepHooks):
         merges_whole_model = list(self._fragments) == [0] and type(self._fragments[0]) in (Fragment, OffloadedFragment)
         return ends_period and merges_whole_model and self._merges_fully
 
+    def load_shared_weights(self) -> bool:
+        """The shared model is recent at the end of a period in which each weight has had its round."""
+        strategy = self._strategy
+        if self._step <= strategy.warmup or (self._step - strategy.warmup) % strategy.period:
+            return False
+        if any(type(fragment) not in (Fragment, OffloadedFragment) for fragment in self._fragments.values()):
+            return False
+        self._receive()
+        for fragment in self._fragments.values():
+            fragment.theta.unpack_parameters()
+        return True
+
     @property
     def replica_weight(self) -> float:
         return self._step_weight
@@ -765,7 +777,8 @@ class LocalSGDHooks(StepHooks):
             self._round = replace(current, is_rejected=result.is_rejected)
             fragment = self._fragments[current.phase]
             if self._model_client is None:
-                self._membership.log_update({"phase": current.phase, "tensors": fragment.update_tensors()})
+                update = {"phase": current.phase, "tensors": fragment.update_tensors()}
+                self._membership.log_update(update, fragment.messages.flats)
                 fragment.outer_step()
             elif self._model_client.is_member:
                 fragment.take_download()
@@ -869,11 +882,12 @@ class LocalSGDHooks(StepHooks):
         for fragment in self._fragments.values():
             fragment.theta.unpack_parameters()
 
-    def apply_update(self, update: dict[str, Any]) -> None:
+    def apply_update(self, update: dict[str, Any], read_mean: Callable[[Sequence[Tensor]], None]) -> None:
         """See `ReplayableState`."""
         fragment = self._fragments[update["phase"]]
         for tensor, values in zip(fragment.update_tensors(), update["tensors"], strict=True):
             tensor.copy_(values)
+        read_mean(fragment.messages.flats)
         fragment.outer_step()
 
     def client_state_dict(self) -> dict[str, Any]:

@@ -156,7 +156,7 @@ class RandomFragment(Fragment):
         self.buffer.unpack_parameters()
 
     def update_tensors(self) -> list[Tensor]:
-        return [*self._positions, *super().update_tensors()]
+        return self._positions
 
     def unmerged_state(self) -> list[Tensor]:
         return [*self._positions, *self._sent_weights]

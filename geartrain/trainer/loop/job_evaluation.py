@@ -35,7 +35,8 @@ class JobEvaluator(Evaluator):
     """Divides the evaluation batches among the nodes in proportion to their shares, and combines the results.
 
     With local data, every node evaluates all of its own. Metrics that are not means over batches are computed by the
-    main node.
+    main node. No weights are sent. If the replicas differ, the nodes evaluate the strategy's shared model, and if that
+    is outdated, as in the middle of a period, the main node evaluates its own replica.
     """
 
     def __init__(
@@ -60,18 +61,24 @@ class JobEvaluator(Evaluator):
         worker.pause()
         worker.apply_pending_updates()
         assert isinstance(worker, HookedWorker), "only those can join"
-        hooks = worker.step_hooks
-        replicas_differ = not hooks.has_equal_replicas
-        if not hooks.has_one_model and (worker.averaged_weights or worker.eval_mode_weights()):
-            replicas_differ = True  # each node's moving average follows its own local steps
-        if not self._run_model.average_over_nodes(self._node, with_parameters=replicas_differ):
+        if not self._run_model.average_buffers_over_nodes(self._node):
             return
-        metrics = self._evaluate_together()
+        metrics = self._evaluate_together(has_same_model=self._agree_on_weights(worker))
         if metrics is not None:
             self._monitor.record_evaluation(step, None, self._clock.evaluation_time(), metrics)
             self._step_plateau_schedule(step, metrics)
 
-    def _evaluate_together(self) -> dict[str, float] | None:
+    def _agree_on_weights(self, worker: HookedWorker) -> bool:
+        """Choose the weights to evaluate without sending any, and return whether all nodes have the same."""
+        hooks = worker.step_hooks
+        has_own_average = bool(worker.averaged_weights or worker.eval_mode_weights())
+        if hooks.has_equal_replicas and (hooks.steps_per_round == 1 or not has_own_average):
+            return True
+        if has_own_average or len(self._driver.record.members) == 1:
+            return False
+        return self._run_model.use_shared_weights(hooks.load_shared_weights)
+
+    def _evaluate_together(self, *, has_same_model: bool) -> dict[str, float] | None:
         """Return the job's metrics, or None if this node has dropped out."""
         while True:
             members = self._driver.record.members
@@ -82,7 +89,7 @@ class JobEvaluator(Evaluator):
                     # Other workers may be sending their shards until this block ends, so it must contain no round.
                     with self._run_model.evaluation_model() as model:
                         try:
-                            part = self._evaluate_part(model, members)
+                            part = self._evaluate_part(model, members, has_same_model)
                         except Exception as error:  # the loop raises it, after it has saved this step
                             self._driver.fail(error)
             division = [[member.id, member.start, member.stop] for member in members]
@@ -94,11 +101,13 @@ class JobEvaluator(Evaluator):
                 return average_batch_metrics([json.loads(answer["part"]) for answer in answers])
             # A node was lost with its batches, so the others divide them again.
 
-    def _evaluate_part(self, model: nn.Module, members: Sequence[Member]) -> BatchMetrics:
+    def _evaluate_part(self, model: nn.Module, members: Sequence[Member], has_same_model: bool) -> BatchMetrics:
         own = next((member for member in members if member.id == self._node.id), None)
         if own is None:
             return {}
         is_local = self._task.local_data
+        if not (has_same_model or is_local or self._node.is_main):
+            return {}
         if not (evaluates_by_batches(self._task) and self._worker.holds_whole_model):
             if not is_local and not self._node.is_main:
                 return {}
@@ -110,7 +119,7 @@ class JobEvaluator(Evaluator):
 
         def is_selected(batch_index: int) -> bool:
             position = (batch_index * _GOLDEN_RATIO % 1) * sum(shares)
-            return is_local or start <= position < start + shares[index]
+            return is_local or not has_same_model or start <= position < start + shares[index]
 
         with isolated_evaluation(model), GroupView().applied():
             batches = evaluate_selected_batches(self._task, model, is_selected)

@@ -7,7 +7,7 @@ For asynchronous workers, see `SnapshotEvaluator`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
@@ -152,21 +152,32 @@ class RunModel:
             with self.as_averaged_weights():
                 self._worker.prepare_evaluation()
 
-    def average_over_nodes(self, node: ElasticNode, *, with_parameters: bool) -> bool:
-        """Use the mean of an elastic job's replicas until `forget_job_mean`. Return False if this node has dropped out.
-
-        Args:
-            with_parameters: Whether the parameters differ by design. Otherwise only buffers are averaged.
-        """
+    def average_buffers_over_nodes(self, node: ElasticNode) -> bool:
+        """Use the mean of the nodes' buffers until `forget_job_mean`. Return False if this node has dropped out."""
         names = _buffer_names(self._worker.model)
-        if with_parameters:
-            names |= _trained_names(self._worker.model)
         state = self._worker.averaged_state_dict()
         own = {name: local_tensor(value) for name, value in state.items() if name in names and _can_average(value)}
         mean = node.average(own)
         if mean is None:
             return False
         self._job_mean = {name: as_dtensor_like(tensor, state[name]) for name, tensor in mean.items()}
+        return True
+
+    @torch.no_grad()
+    def use_shared_weights(self, load: Callable[[], bool]) -> bool:
+        """Use the weights of `StepHooks.load_shared_weights` until `forget_job_mean`. Return whether there are any."""
+        names = _trained_names(self._worker.model)
+        state = {name: value for name, value in self._worker.model_state_dict().items() if name in names}
+        shards = {local_tensor(value).data_ptr(): local_tensor(value) for value in state.values()}  # some are tied
+        copies = {address: shard.clone() for address, shard in shards.items()}
+        if not load():
+            return False
+        for address, shard in shards.items():
+            shared = shard.clone()
+            shard.copy_(copies[address])
+            copies[address] = shared
+        for name, value in state.items():
+            self._job_mean[name] = as_dtensor_like(copies[local_tensor(value).data_ptr()], value)
         return True
 
     def forget_job_mean(self) -> None:

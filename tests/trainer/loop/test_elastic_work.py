@@ -127,7 +127,7 @@ def weighted_mean(models, weights):
 
 
 @pytest.mark.extended
-def test_local_sgd_counts_by_samples_and_evaluates_the_mean(tmp_path):
+def test_local_sgd_counts_by_samples_and_evaluates_without_sending_weights(tmp_path):
     nodes = [Node(0.002), Node(0.005), Node(0.1)]
     options = {"strategy": "local_sgd:period=10", "steps": 20, "evaluate_every": 5}
     outcomes = run_job(tmp_path, nodes, mean_loss, {"eval_data": DATA, "eval_batch_size": 8}, min_nodes=3, **options)
@@ -152,7 +152,7 @@ def test_local_sgd_counts_by_samples_and_evaluates_the_mean(tmp_path):
             samples = [0] * len(nodes)
             for model in models:
                 model.load_state_dict(merged.state_dict())
-        evaluation_loss = mean_loss(weighted_mean(models, [len(share) for share in shares]), EVERY_SAMPLE).item()
+        evaluation_loss = mean_loss(models[0], EVERY_SAMPLE).item()  # within a period, the main node's replica
         assert outcomes[0].quality.losses[step] == pytest.approx(job_loss, rel=1e-5)
         if step % 5 == 0:
             assert outcomes[0].quality.evaluations[step]["loss"] == pytest.approx(evaluation_loss, rel=1e-5)

@@ -1,0 +1,367 @@
+"""What a node costs that joins `ddp` late, and that it is then bitwise equal to the main node. Nodes are threads."""
+
+import copy
+import gc
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.optim.lr_scheduler import OneCycleLR
+from torch.utils.data import TensorDataset
+
+import geartrain as gt
+from geartrain.attach import hook_dispatch
+from geartrain.common.job_record import JobRecord, JobSpec, Member
+from geartrain.elastic import catch_up, rules
+from geartrain.elastic.group import to_message
+from geartrain.elastic.script_environment import END_FILE_VARIABLE
+from geartrain.trainer.loop.early_stopping import StoppingTargets
+from geartrain.trainer.loop.elastic_config import ElasticConfig
+from geartrain.trainer.loop.trainer import Trainer
+from tests.elastic.late_node import LateNode
+from tests.elastic.memory import MemoryServer
+from tests.elastic.test_node import PATIENCE, in_thread
+
+BATCH = 8
+STEPS = 20
+WIDTH = 64
+ASKS = 2
+ARRIVES = 11
+DATA = torch.randn(STEPS, BATCH, WIDTH, generator=torch.Generator().manual_seed(0))
+MODEL_BYTES = 2 * (WIDTH + 1) * WIDTH * 4  # of the trained parameters
+
+
+@pytest.fixture(scope="module", autouse=True)
+def collect_process_groups():
+    """A child that a later test forks would hang when it collected them, since it lacks their threads."""
+    yield
+    gc.collect()
+
+
+def build_model():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+    model[0].requires_grad_(False)
+    return model
+
+
+def trained(model):
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
+def compute_loss(model, inputs):
+    return (model(inputs) - inputs.flip(1)).square().mean()
+
+
+def all_values(model, optimizer):
+    moments = [value.flatten() for parameter in trained(model) for value in optimizer.state[parameter].values()]
+    return torch.cat([parameters_to_vector(model.parameters()).detach(), *moments])
+
+
+class Script:
+    """A user's loop, with a schedule that also changes Adam's momentum."""
+
+    def __init__(self, ctx, model, strategy, before_step=lambda step: None):
+        self.model = copy.deepcopy(model)
+        self.optimizer = self.create_optimizer()
+        self.scheduler = OneCycleLR(self.optimizer, 0.01, total_steps=STEPS + 1)
+        self.first_step = None
+        self.values = None
+        self.future = in_thread(lambda: self._train(ctx, strategy, before_step))
+
+    def create_optimizer(self):
+        return torch.optim.AdamW(trained(self.model))
+
+    def _train(self, ctx, strategy, before_step):
+        job = gt.attach(self.model, self.optimizer, strategy=strategy, ctx=ctx, schedulers=[self.scheduler])
+        try:
+            for step in job.steps(STEPS, batch_size=BATCH):
+                before_step(step)
+                self.first_step = step if self.first_step is None else self.first_step
+                self.optimizer.zero_grad()
+                self.update(step, DATA[step, list(job.share)])
+                self.scheduler.step()
+            job.finish()
+            self.values = all_values(self.model, self.optimizer)
+        finally:
+            job.close()
+
+    def update(self, step, inputs):
+        compute_loss(self.model, inputs).backward()
+        self.clip()
+        self.optimizer.step()
+
+    def clip(self):
+        nn.utils.clip_grad_norm_(self.model.parameters(), 0.05)
+
+
+class ClipsValues(Script):
+    def clip(self):
+        nn.utils.clip_grad_value_(self.model.parameters(), 0.005)
+
+
+class ScalesAndOverflows(Script):
+    scaler = None
+
+    def update(self, step, inputs):
+        self.scaler = self.scaler or torch.amp.GradScaler("cpu", growth_interval=3)
+        loss = compute_loss(self.model, inputs)
+        self.scaler.scale(loss * torch.inf if step == 7 else loss).backward()
+        self.unscale_and_clip()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+
+    def unscale_and_clip(self):
+        self.scaler.unscale_(self.optimizer)
+        self.clip()
+
+
+class LeavesUnscalingToTheOptimizer(ScalesAndOverflows):
+    def create_optimizer(self):
+        return torch.optim.AdamW(trained(self.model), fused=True)
+
+    def unscale_and_clip(self):
+        pass
+
+
+class SkipsABatch(Script):
+    def update(self, step, inputs):
+        if step != 7:
+            super().update(step, inputs)
+
+
+class UsesAClosure(Script):
+    def update(self, step, inputs):
+        def closure():
+            compute_loss(self.model, inputs).backward()
+            self.clip()
+
+        self.optimizer.step(closure)
+
+
+class EditsGradientsAndWeights(Script):
+    def clip(self):
+        self.model[1].weight.grad.sign_()
+
+    def update(self, step, inputs):
+        super().update(step, inputs)
+        with torch.no_grad():
+            self.model[3].weight.clamp_(-0.1, 0.1)
+            self.model[0].bias.lerp_(self.model[1].bias, 0.1)  # frozen, as a teacher is
+
+
+class ResetsItsMoments(Script):
+    def update(self, step, inputs):
+        super().update(step, inputs)
+        if step == 7:
+            self.optimizer.state[self.model[1].weight]["exp_avg"].zero_()
+
+
+def run_scripts(monkeypatch, script, strategy, *, arrives=ARRIVES, num_members=1):
+    # The count is that of the process, and so includes the other node's collectives.
+    monkeypatch.setattr(hook_dispatch, "num_collectives_started", lambda: 0)
+    monkeypatch.setattr("geartrain.elastic.node.agree_on_final_tensors", lambda *_: {})  # it would hide a difference
+    model = build_model()
+    with MemoryServer() as server:
+        late = LateNode(monkeypatch, server, asks=ASKS, arrives=arrives)
+        first = script(server.create_context(min_nodes=num_members), model, strategy, late.before_step)
+        others = [script(server.create_context(), model, strategy) for _ in range(num_members - 1)]
+        late.wait_until_due()
+        second = script(server.create_context(), model, strategy)
+        for each in [first, second, *others]:
+            each.future.result(PATIENCE)
+        late.events = [event.kind for event in server.record.events]
+    return first, second, late
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "script", [Script, ClipsValues, ScalesAndOverflows, LeavesUnscalingToTheOptimizer, SkipsABatch, UsesAClosure]
+)
+def test_a_script_gets_the_state_once_and_replays_four_bit_rounds(monkeypatch, script):
+    first, second, late = run_scripts(monkeypatch, script, "ddp:codec=int4")
+    assert torch.equal(first.values, second.values)
+    assert (late.pauses, late.snapshots, second.first_step) == (set(), 1, ARRIVES + 1)
+    assert 3 * MODEL_BYTES <= late.snapshot_bytes < 3.01 * MODEL_BYTES
+    assert 0 < late.update_bytes < (ARRIVES - ASKS - 1) * MODEL_BYTES / 7
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("script", [Script, ScalesAndOverflows, UsesAClosure])
+@pytest.mark.parametrize("num_members", [1, 2])
+def test_a_node_replays_the_rounds_of_members_that_look_ahead(monkeypatch, script, num_members):
+    first, last, late = run_scripts(monkeypatch, script, "ddp:codec=int4,delay=1", num_members=num_members)
+    assert torch.equal(first.values, last.values)
+    assert last.first_step is not None
+    # Two members always have a mean in flight, so they pause for the last ones.
+    assert (len(late.pauses), late.snapshots) == (num_members - 1, 1)
+    assert late.snapshot_bytes < 3.01 * MODEL_BYTES
+    assert 0 < late.update_bytes < (last.first_step - ASKS) * MODEL_BYTES / 7
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("strategy", ["ddp", "ddp:codec=bf16", "top_k", "powersgd", "sign_sgd"])
+def test_other_exchanges_are_replayed_too(monkeypatch, strategy):
+    first, second, late = run_scripts(monkeypatch, Script, strategy)
+    assert torch.equal(first.values, second.values)
+    assert (late.pauses, late.snapshots) == (set(), 1)
+    assert late.update_bytes <= (ARRIVES - ASKS - 1) * MODEL_BYTES * (1 if strategy == "ddp" else 0.5)
+
+
+@pytest.mark.extended
+def test_what_a_script_does_to_its_gradients_and_weights_reaches_the_node(monkeypatch):
+    first, second, late = run_scripts(monkeypatch, EditsGradientsAndWeights, "ddp:codec=int4")
+    assert torch.equal(first.values, second.values)
+    assert (late.pauses, late.snapshots) == (set(), 1)
+
+
+@pytest.mark.extended
+def test_a_replay_that_differs_is_replaced_by_the_tensors_that_differ(monkeypatch):
+    first, second, late = run_scripts(monkeypatch, ResetsItsMoments, "ddp:codec=int4")
+    assert torch.equal(first.values, second.values)
+    assert (len(late.pauses), late.snapshots) == (1, 2)
+
+
+@pytest.mark.extended
+def test_a_link_without_room_costs_one_pause_and_no_second_state(monkeypatch):
+    monkeypatch.setattr(catch_up, "_MIN_BACKLOG_BYTES", 0)
+    first, second, late = run_scripts(monkeypatch, Script, "ddp", arrives=STEPS)
+    assert torch.equal(first.values, second.values)
+    assert (len(late.pauses), late.snapshots) == (1, 1)
+    assert late.update_bytes <= 3 * MODEL_BYTES
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_started_by_join", [False, True])
+def test_a_node_whose_pause_would_not_pay_gets_at_most_the_final_model(monkeypatch, tmp_path, is_started_by_join):
+    if is_started_by_join:
+        monkeypatch.setenv(END_FILE_VARIABLE, str(tmp_path / "end"))
+    monkeypatch.setattr(catch_up, "_MIN_BACKLOG_BYTES", 0)
+    request = catch_up.PauseRequest
+    monkeypatch.setattr(catch_up, "PauseRequest", lambda node_id, *estimates: request(node_id, 3600.0))
+    first, second, late = run_scripts(monkeypatch, Script, "ddp", arrives=STEPS)
+    assert second.first_step is None
+    assert late.pauses <= {STEPS}
+    assert "postponed" in late.events
+    assert late.snapshot_bytes == (0 if is_started_by_join else MODEL_BYTES)
+    are_equal = torch.equal(*(parameters_to_vector(script.model.parameters()) for script in (first, second)))
+    assert are_equal != is_started_by_join
+
+
+@pytest.mark.parametrize(
+    ("seconds", "exchange_seconds", "node", "pays"),
+    [
+        (99, 0, {}, True),  # a second node saves half of 100 steps of 2 s
+        (101, 0, {}, False),
+        (51, 0, {"speed": 1.0}, False),  # a third as fast, it saves a quarter
+        (49, 1.5, {}, True),
+        (51, 1.5, {}, False),
+        (10, 2.5, {}, False),
+        (1, 2.5, {}, True),
+        (1000, 2.5, {"local_samples": 10}, True),
+    ],
+)
+def test_a_pause_must_be_repaid_by_the_remaining_steps(seconds, exchange_seconds, node, pays):
+    main = Member(id="main", name="main", speed=3.0, stop=BATCH)
+    spec = JobSpec(strategy="ddp", batch=BATCH, steps=150)
+    record = JobRecord(main_id="main", spec=spec, round_id="a", state_id="b", members=(main,), step=50, step_seconds=2)
+    objection = rules.objection_to_pause(record, Member(id="new", name="new", **node), seconds, exchange_seconds)
+    assert (objection is None) == pays
+
+
+class TaskNode(gt.Callback):
+    steers = False
+
+    def __init__(self, ctx, strategy, after_step=lambda step: None, **options):
+        strategy = gt.strategies.parse(strategy)
+        samples = TensorDataset(DATA.flatten(0, 1))
+        task = gt.Task(
+            model=build_model,
+            train_data=samples,
+            eval_data=samples,
+            loss=lambda model, batch: compute_loss(model, batch[0]),
+            optimizer=lambda model: torch.optim.AdamW(trained(model)),
+            lr_scheduler=lambda optimizer: OneCycleLR(optimizer, 0.01, total_steps=STEPS + 1),
+            max_grad_norm=0.05,
+            coupled_loss=False,
+        )
+        elastic = ElasticConfig(invite="", timeout=PATIENCE, is_main=ctx.elastic.is_main)
+        trainer = Trainer(
+            strategy=strategy,
+            task=task,
+            steps=STEPS,
+            batch=BATCH,
+            evaluate=False,
+            callbacks=[self],
+            elastic=elastic,
+            **options,
+        )
+        self._after_step = after_step
+        self.worker = ctx.bind(strategy, task)  # here, since all threads share the global generator
+        self.start = lambda: in_thread(lambda: trainer(ctx, self.worker))
+
+    def on_step(self, step):
+        self._after_step(step)
+        self.values = all_values(self.worker.model, self.worker.optimizer_step.optimizer)
+
+
+@pytest.fixture
+def server(monkeypatch):
+    monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args, **options: None)
+    with MemoryServer() as server:
+        yield server
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("strategy", ["ddp:codec=int4", "ddp:codec=int4,delay=1"])
+def test_a_task_gets_the_state_once_and_replays_four_bit_rounds(monkeypatch, server, strategy):
+    late = LateNode(monkeypatch, server, asks=ASKS, arrives=ASKS + 4)
+    first = TaskNode(server.create_context(), strategy)
+    second = TaskNode(server.create_context(), strategy)
+    first.worker.model.register_forward_pre_hook(lambda *_: late.before_step(server.nodes[0]._loop.step))
+    futures = [first.start()]
+    late.wait_until_due()
+    futures.append(second.start())
+    for future in futures:
+        future.result(PATIENCE)
+    assert torch.equal(first.values, second.values)
+    assert (late.pauses, late.snapshots) == (set(), 1)
+    assert late.snapshot_bytes < 3.01 * MODEL_BYTES
+    assert 0 < late.update_bytes < MODEL_BYTES
+
+
+@pytest.mark.extended
+def test_nodes_that_start_together_and_evaluate_send_only_their_rounds(monkeypatch, server):
+    strategy = "local_sgd:period=10,fragments=2,split_tensors=true,delay=1,codec=int2"
+    sent = []
+    monkeypatch.setattr("geartrain.elastic.group.to_message", _counting(sent))
+    monkeypatch.setattr(catch_up, "send_state", None)
+    targets = StoppingTargets(evaluate_every=5)
+    main = TaskNode(server.create_context(min_nodes=2), strategy, lambda step: note_weights(step), targets=targets)
+    other = TaskNode(server.create_context(min_nodes=2), strategy, targets=targets)
+    weights = {}
+
+    def note_weights(step):
+        parameters = trained(main.worker.model)
+        shared = dict(main.worker.step_hooks.shared_parameters())
+        weights[step] = (parameters_to_vector(parameters), parameters_to_vector([shared[each] for each in parameters]))
+
+    first, second = [future.result(PATIENCE) for future in [main.start(), other.start()]]
+    assert first.evaluations == second.evaluations
+    assert sum(sent) / 2 < 0.5 * MODEL_BYTES
+    assert len(first.evaluations) == 4
+    model = build_model()
+    for index, metrics in first.evaluations:
+        own, shared = weights[index + 1]
+        assert not torch.equal(own, shared)
+        vector_to_parameters(own if (index + 1) % 10 else shared, trained(model))
+        assert metrics["loss"] == pytest.approx(compute_loss(model, DATA.flatten(0, 1)).item(), rel=1e-5)
+
+
+def _counting(sizes):
+    def count(tensor):
+        sizes.append(tensor.nbytes)
+        return to_message(tensor)
+
+    return count
