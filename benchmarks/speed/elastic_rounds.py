@@ -12,8 +12,8 @@ import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import CORE
 from benchmarks.speed.sleeping_job import BATCH, SleepingJob, SleepingModel, create_optimizer, run
-from geartrain.elastic import round_cost
 from geartrain.simulator.cluster import Cluster
+from geartrain.simulator.prediction.prediction import Prediction
 
 INT4 = "ddp:codec=int4"
 WARM_UP_STEPS = 3
@@ -38,8 +38,8 @@ JOBS = (
 )
 
 
-def _predict_step(job: SleepingJob) -> float:
-    """Return the step time that `predict` gives for CPU nodes, without the sleep."""
+def _predict(job: SleepingJob) -> Prediction:
+    """Predict a step on CPU nodes, without the sleep."""
     link = {"bandwidth": f"{job.mbit} Mbit/s", "mtu": 1500, "latency": job.round_trip / 2}
     topology = {"kind": "star", "link": link, "server": {"bandwidth": "100 Gbit/s", "latency": 0.0}}
     nodes = [{"device": CORE, "count": job.num_nodes}]
@@ -51,17 +51,7 @@ def _predict_step(job: SleepingJob) -> float:
     )
     cluster = Cluster(name="wan", source="this benchmark", nodes=nodes, topology=topology)
     [prediction] = gt.predict(task=task, strategies=[job.method], cluster=cluster, workers=job.num_nodes, batch=BATCH)
-    return prediction.step_time
-
-
-def _predict_round(job: SleepingJob) -> round_cost.RoundTime:
-    """Return the time of a round as `auto` predicts it in a running job."""
-    num_values = round(job.millions * 1e6)
-    load = round_cost.exact_load(4 * num_values)
-    if "int4" in job.method:
-        load = round_cost.int4_load(num_values, on_cpu=True)
-    network = round_cost.Network(bandwidth=_GOODPUT * job.mbit * 1e6 / 8, round_trip=job.round_trip)
-    return round_cost.predict_round(load, network, job.num_nodes)
+    return prediction
 
 
 def step_times(quick: bool) -> Outputs:
@@ -74,12 +64,12 @@ def step_times(quick: bool) -> Outputs:
         "rest of the step, s",
         "round trips besides the transfer",
         "error of `predict`",
-        "error of `auto`",
     )
     for job in JOBS[:1] if quick else JOBS:
         sleep = job.seconds / job.num_nodes
         seconds = statistics.median(run(job)[WARM_UP_STEPS:]) - sleep
-        predicted = _predict_round(job)
+        prediction = _predict(job)
+        transfer = prediction.bytes_per_rank * 8 / (_GOODPUT * job.mbit * 1e6)
         yield (
             f"`{job.method}`",
             f"{job.millions:g}M",
@@ -87,7 +77,6 @@ def step_times(quick: bool) -> Outputs:
             f"{job.round_trip * 1e3:.0f}",
             f"{sleep:g}",
             f"{seconds:.2f}",
-            f"{(seconds - predicted.transfer) / job.round_trip:.1f}",
-            f"{_predict_step(job) / seconds - 1:+.0%}",
-            f"{predicted.total / seconds - 1:+.0%}",
+            f"{(seconds - transfer) / job.round_trip:.1f}",
+            f"{prediction.step_time / seconds - 1:+.0%}",
         )

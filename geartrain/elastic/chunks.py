@@ -32,6 +32,9 @@ MAX_CHUNK_BYTES = 2**19  # half of the default `max_payload` of a NATS server
 MAX_BYTES_IN_FLIGHT = 2**24  # for all peers together; fills 1 Gbit/s at a round-trip time of 130 ms
 FRAME_OVERHEAD_BYTES = 512  # counted for each chunk, so that limits on bytes also limit the number of empty chunks
 
+MAX_REDUNDANT_BYTES = 2**15
+"""What an all-reduce may send in addition, to save its second phase."""
+
 _SHORT_BYTES = 2**12
 _MIN_WINDOW_BYTES = 2**16
 _INITIAL_WINDOW_BYTES = 2**18

@@ -30,7 +30,7 @@ from geartrain.common.torch_compat.process_groups import (
 )
 from geartrain.core.trace.rank_log import CommOp
 from geartrain.elastic.channel import Channel
-from geartrain.elastic.round_cost import MAX_REDUNDANT_BYTES
+from geartrain.elastic.chunks import MAX_REDUNDANT_BYTES
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 _COLLECTIVES = ("all_reduce", "all_gather", "all_to_all", "broadcast", "barrier")

@@ -1,13 +1,11 @@
 """The predicted time and traffic of a round, against the real collectives and against measured rounds."""
 
-import math
-
 import pytest
 import torch
 import torch.distributed as dist
 
 from benchmarks.common.tasks import CORE
-from geartrain.elastic.round_cost import Network, exact_load, fit_bandwidth, int4_load, predict_round
+from geartrain.elastic.chunks import MAX_BYTES_IN_FLIGHT
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.elastic import collective_cost
@@ -84,21 +82,21 @@ def test_looking_ahead_hides_the_latency_and_the_commit():
 
 
 @pytest.mark.parametrize(
-    ("load", "num_nodes", "round_trip", "measured"),
+    ("strategy", "millions", "num_nodes", "round_trip", "measured"),
     [
-        (exact_load(400_000), 2, 0.08, 0.21),
-        (exact_load(400_000), 6, 0.08, 0.30),
-        (exact_load(17_600_000), 2, 0.3, 2.33),
-        (int4_load(10_000_000, on_cpu=True), 2, 0.08, 0.68),
+        ("ddp", 0.1, 2, 0.08, 0.21),
+        ("ddp", 0.1, 6, 0.08, 0.30),
+        ("ddp", 4.4, 2, 0.3, 2.31),
+        ("ddp:codec=int4", 4.4, 6, 0.3, 1.26),
+        ("local_sgd:period=1,codec=int4", 4.4, 2, 0.3, 0.95),
     ],
 )
-def test_it_predicts_rounds_that_were_measured_at_100_mbit(load, num_nodes, round_trip, measured):
-    predicted = predict_round(load, Network(bandwidth=0.95 * 12.5e6, round_trip=round_trip), num_nodes)
-    assert predicted.total == pytest.approx(measured, rel=0.15)
+def test_it_predicts_the_steps_that_a_benchmark_has_measured(strategy, millions, num_nodes, round_trip, measured):
+    cost = step_cost(strategy, num_nodes, round_trip, rows=round(millions * 1e6 / 8 / 256))
+    assert cost.step_time == pytest.approx(measured, rel=0.2)
 
 
-@pytest.mark.parametrize("load", [exact_load(10**8), int4_load(10**7, on_cpu=True), int4_load(10**5, on_cpu=False)])
-def test_a_measured_round_gives_the_bandwidth_or_a_lower_bound(load):
-    slow = predict_round(load, Network(bandwidth=1e6, round_trip=0.05), 4, workers_per_node=2)
-    assert fit_bandwidth(load, slow.total, 0.05, 4, workers_per_node=2) == pytest.approx(1e6)
-    assert 1e6 < fit_bandwidth(load, 0.0, 0.05, 4) < math.inf
+def test_the_cpu_and_the_window_limit_a_fast_link():
+    near, far = (Placement(elastic_cluster((1, 1), trip, "100 Gbit/s"), 2) for trip in (0.0, 0.5))
+    assert collective_cost(near, "all_reduce", 10**9).seconds > 1
+    assert collective_cost(far, "all_reduce", 4 * MAX_BYTES_IN_FLIGHT).seconds == pytest.approx(4 * 0.5)

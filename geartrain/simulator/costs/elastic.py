@@ -1,6 +1,11 @@
-"""The transport of an elastic job on the links of a cluster with a `server`; see `geartrain.elastic.round_cost`.
+"""The transport of an elastic job, on the links of a cluster with a `server`.
 
-Buckets are in flight together. So their transfers are priced without latency, which a round pays only once.
+Members send to each other at once, and keep several buckets in flight. So transfers are priced without their latency,
+which a round pays once, whatever the size of the model and the number of nodes:
+
+    the members' weights    half a round trip
+    the buckets             half a round trip for each of their one or two phases
+    the commit              one round trip
 """
 
 from __future__ import annotations
@@ -11,10 +16,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import permutations
 
-from geartrain.elastic import round_cost
+from geartrain.elastic.chunks import MAX_BYTES_IN_FLIGHT, MAX_REDUNDANT_BYTES
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.network.transfer_times import TransferSpec, busiest_link_seconds
 from geartrain.simulator.step_cost import Traffic
+
+# A worker's CPU seconds, measured on an AMD EPYC server with the jobs of the benchmark `elastic-rounds`.
+_SECONDS_PER_ROUND = 5e-3
+_SECONDS_PER_NODE = 1e-3  # in each round, for its weight, its report and its part of the record
+_SECONDS_PER_MESSAGE = 3.5e-4  # to send one and receive one
+_SECONDS_PER_BYTE = 4e-9  # likewise, with TLS, on a link that is fast enough for it to matter
 
 
 @dataclass(frozen=True)
@@ -48,7 +59,7 @@ def commit_seconds(placement: Placement) -> float:
     """Return the time of a round's acknowledgements and of the main node's answer."""
     if not is_elastic(placement):
         return 0.0
-    return _round_trip(placement) + round_cost.fixed_cpu_seconds(len(placement.workers_per_node))
+    return _round_trip(placement) + _SECONDS_PER_ROUND + len(placement.workers_per_node) * _SECONDS_PER_NODE
 
 
 def collective_cost(placement: Placement, kind: str, nbytes: int) -> CollectiveCost:
@@ -56,8 +67,8 @@ def collective_cost(placement: Placement, kind: str, nbytes: int) -> CollectiveC
     key = ("elastic collective", kind, nbytes)
     if key not in placement.cache:
         phases = 1
-        if kind == "all_reduce":
-            phases = round_cost.num_phases("all_reduce", nbytes, len(placement.workers_per_node))
+        if kind == "all_reduce" and nbytes * (len(placement.workers_per_node) - 2) > MAX_REDUNDANT_BYTES:
+            phases = 2
         placement.cache[key] = _cost_of_messages(placement, _messages(placement, kind, nbytes, phases), phases)
     cost: CollectiveCost = placement.cache[key]
     return cost
@@ -101,9 +112,7 @@ def _cost_of_messages(placement: Placement, messages: list[TransferSpec], phases
             for link in placement.route(source, target).links:
                 link_bytes[link] += nbytes
     round_trip = _round_trip(placement)
-    seconds = max(
-        busiest_link_seconds(placement, link_bytes),
-        round_cost.window_seconds(max(uploaded_bytes.values()), round_trip),
-        *(round_cost.transport_cpu_seconds(traffic.nbytes, traffic.messages) for traffic in sent),
-    )
+    window_seconds = max(uploaded_bytes.values()) / MAX_BYTES_IN_FLIGHT * round_trip
+    cpu_seconds = max(each.messages * _SECONDS_PER_MESSAGE + each.nbytes * _SECONDS_PER_BYTE for each in sent)
+    seconds = max(busiest_link_seconds(placement, link_bytes), window_seconds, cpu_seconds)
     return CollectiveCost(seconds, phases * round_trip / 2, tuple(sent))
