@@ -102,6 +102,7 @@ def fit_with_lightning(fit: Callable[..., None], trainer: Any, *args: Any, **opt
     if trainer.fast_dev_run or any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks):
         return fit(trainer, *args, **options)
     if has_open_job():
+        _end_extra_workers(trainer.num_devices)
         package = fit.__module__.partition(".")[0]
         integration = importlib.import_module(f"geartrain.integrations.{package}")
         if not isinstance(trainer.strategy, integration.GeartrainStrategy):
@@ -113,6 +114,16 @@ def fit_with_lightning(fit: Callable[..., None], trainer: Any, *args: Any, **opt
         if checkpoint is not None:
             call.arguments["ckpt_path"] = checkpoint
         return _call_with(training, fit, call)
+
+
+def _end_extra_workers(num_devices: int) -> None:
+    """A worker is started for each GPU, but the script may ask for fewer. More would change its batch size."""
+    num_workers = os.environ.get("WORLD_SIZE", "1")
+    if int(num_workers) <= num_devices or os.environ.get("LOCAL_WORLD_SIZE") != num_workers:
+        return
+    if int(os.environ["LOCAL_RANK"]) >= num_devices:
+        os._exit(0)
+    os.environ.update(WORLD_SIZE=str(num_devices), LOCAL_WORLD_SIZE=str(num_devices))
 
 
 def _replace_strategy(trainer: Any, strategy_class: type) -> None:
@@ -128,8 +139,6 @@ def _replace_strategy(trainer: Any, strategy_class: type) -> None:
             "a callback that searches for the learning rate or batch size cannot run inside a shared training.\n"
             "  search with Lightning's Tuner before `fit`, or run the script without `geartrain run`"
         )
-    if int(os.environ.get("LOCAL_RANK", 0)) >= trainer.num_devices and "TORCHELASTIC_RUN_ID" not in os.environ:
-        os._exit(0)  # a worker was started for each GPU, but the script asks for fewer
 
     if name == "DDPStrategy":
         strategy = strategy_class(

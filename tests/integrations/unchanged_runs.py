@@ -9,6 +9,7 @@ import os
 import runpy
 import shutil
 import signal
+import socket
 import sys
 import time
 from pathlib import Path
@@ -16,6 +17,12 @@ from pathlib import Path
 from geartrain.elastic.script_environment import END_FILE_VARIABLE
 
 SCRIPT = Path(__file__).with_name("unchanged_script.py").absolute()
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
 
 
 def run_script(library, folder, variables):
@@ -46,7 +53,13 @@ def main(library, invite, folder):
     try:
         expect(start("plain"), 0)
         shutil.copytree("plain", "main", ignore=shutil.ignore_patterns("*.pt", "rows"))  # later steps of an earlier run
-        helper = start("helper", "helper-ended")
+        variables = {}
+        if library != "transformers":  # a machine with two GPUs, of which the script uses one
+            variables = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "TORCHELASTIC_RUN_ID": "0"}
+            variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+            expect(start("extra", "extra-ended", RANK="1", LOCAL_RANK="1", **variables), 0)
+            variables |= {"RANK": "0", "LOCAL_RANK": "0"}
+        helper = start("helper", "helper-ended", **variables)
         expect(start("main", "crashed", GEARTRAIN_MAIN="1", CRASH_STEP="6"), -signal.SIGKILL)
         for name in ("main", "helper"):
             Path(name, "rows").unlink()
