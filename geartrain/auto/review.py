@@ -30,6 +30,7 @@ _RECENT_STEPS = 32
 _STEPS_TO_LEAVE = 2
 _STEPS_BETWEEN_TRIALS = 200  # a trial of exact gradients costs up to four steps
 _CHANGED_LINK_RATIO = 2.0
+_MIN_SAVED_SECONDS = 5.0  # in the rest of the job; less is no reason to give up exact gradients
 _GRADIENTS_IN_FREE_MEMORY = 6  # the gradients, two moments, the two copies of look-ahead, and a margin
 _ASSUMED_LATENCY = 0.25  # of a round, for the hint
 
@@ -203,14 +204,18 @@ class JobReview:
 
         # A slow node delays the steps until it has a smaller share, which says nothing about its use.
         is_balanced = record.next_shares_step is None and record.imbalanced_since is None
-        # Noise only adds to the time of a round, so the shortest one shows the link.
         if is_balanced and len(links) == _MEASURED_ROUNDS and all(each.is_steady for each in self._rounds):
             step = median_low(each.interval for each in self._rounds)
-            link = min(*links, step if exchange == rule.LOOK_AHEAD else max(0.0, step - compute))
+            # A busy machine also delays rounds, and must not be mistaken for a reason to give up exact gradients.
+            link = min(links) if exchange == rule.EXACT else median_low(links)
+            link = min(link, step if exchange == rule.LOOK_AHEAD else max(0.0, step - compute))
             return _Timing(step=step, compute=compute, link=link, at_step=record.step)
 
         link = min(links[-_ROUNDS_IF_OBVIOUS:])
-        if len(record.members) > 1 and link > rule.MIN_GAIN * max(compute, self._seconds_alone(record)):
+        is_trial = exchange == rule.EXACT and bool(self._timings) and rule.EXACT not in self._timings
+        has_failed_trial = is_trial and compute + link > rule.MIN_GAIN * compute
+        is_hopeless = len(record.members) > 1 and link > rule.MIN_GAIN * max(compute, self._seconds_alone(record))
+        if has_failed_trial or is_hopeless:
             step = link if exchange == rule.LOOK_AHEAD else compute + link
             return _Timing(step=step, compute=compute, link=link, at_step=record.step)
         return None
@@ -233,8 +238,12 @@ class JobReview:
         is_link_cheap = timing.compute + timing.link <= rule.TOLERANCE * timing.compute
         reason = f"the link takes {format_time(timing.link)} in a step of {format_time(timing.step)}"
         if exchange == rule.EXACT:
+            # A job of unknown length is expected to take as many steps again.
+            remaining_steps = (record.spec.steps or 2 * record.step) - record.step
+            if is_link_cheap or remaining_steps * timing.link < _MIN_SAVED_SECONDS:
+                return Decision()
             tried = self._timings.get(four_bits)
-            if is_link_cheap or (tried is not None and not _estimate(record, four_bits, tried).beats(timing.step)):
+            if tried is not None and not _estimate(record, four_bits, tried).beats(timing.step):
                 return Decision()
             self._timings[exchange] = timing
             return Decision(exchange=four_bits, reason=reason)
@@ -286,7 +295,7 @@ class JobReview:
         return nodes if rule.TOLERANCE * seconds_with_them < seconds else ()
 
     def _hint(self, record: JobRecord, exchange: Strategy, timing: _Timing, time_to_beat: float) -> None:
-        if self._has_hinted or exchange == rule.EXACT:
+        if self._has_hinted or exchange == rule.EXACT or timing.link < timing.compute:
             return
         latency = min(timing.link, _ASSUMED_LATENCY)
         suggestion = suggest_local_steps(

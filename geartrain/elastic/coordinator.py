@@ -41,6 +41,7 @@ from geartrain.elastic.standby import StandbySchedule
 from geartrain.elastic.transport import JobTransport
 
 _MAX_START_SECONDS = 10.0  # for a server that accepts the connection, and then does not answer
+_START_TOGETHER_SECONDS = 1.25  # a node that is ready before the first step needs no download
 _MAX_FAILED_ROUNDS = 8  # in a row. A node leaves by itself after fewer failures of its own.
 _RECENT_ROUNDS = 32
 _PAUSES_BEFORE_RETRY = 50
@@ -155,9 +156,16 @@ class Coordinator(RoundProtocol):
         limit = QUIET_SECONDS if self._transport.error else _MAX_START_SECONDS
         if self._transport.listening_seconds() < DISCOVERY_SECONDS and self._stopwatch.seconds < limit:
             return False
+        if self._expects_nodes() and self._stopwatch.seconds < _START_TOGETHER_SECONDS:
+            return False
         record = self._with_joining(self.latest.replace(phase=JobPhase.TRAINING), _JOINING_STATES)
         self._publish(self._with_advice(record))
         return True
+
+    def _expects_nodes(self) -> bool:
+        """Return whether a node is about to be ready. One that has only looked up the job leaves, and then returns."""
+        states = [presence.state for presence in self._presences.values() if presence.error is None]
+        return NodeState.STARTING in states or states.count(NodeState.LEFT) > len(self.waiting_nodes())
 
     def _poll_members(self, is_finishing: bool) -> StepAction:
         if is_finishing and self.latest.end_step is None:

@@ -148,6 +148,8 @@ class JobNode(NodeSession):
     def membership(self, shared_state: SharedState, local: Members, shard: int = 0) -> Membership:
         if not self._memberships:
             self._reset()
+            if self.is_main:  # it must listen for a while before its first step, and can do so while the loop prepares
+                self._connect()
         self._shard = shard
         if local.group.size() == 1:  # PyTorch has no backend for some devices, such as Apple's
             channel = Transfers("alone", publish=lambda peer, lane, frame: None).open("alone", ["alone"])

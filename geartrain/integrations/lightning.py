@@ -18,6 +18,7 @@ from lightning.pytorch.trainer.call import _call_strategy_hook
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DistributedSampler
 
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
 from geartrain.attach.init import script_node
@@ -110,6 +111,8 @@ class GeartrainStrategy(DDPStrategy):
             max_grad_norm=trainer.gradient_clip_val or None,
         )
         total_steps = trainer.estimated_stepping_batches
+        if isinstance(getattr(trainer.train_dataloader, "sampler", None), DistributedSampler):
+            self._loop.use_shared_order()
         if self._job_steps is not None:
             self._connect(job, self._job_steps)
         if trainer.ckpt_path is not None:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.attach.attach import attach, resolve_strategy
+from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.elastic_driver import ElasticStepDriver
 from geartrain.attach.init import script_node
 from geartrain.attach.job import PROGRESS_KEY, AttachedJob
@@ -112,6 +113,11 @@ class TrainingLoopAdapter:
         """Call before each forward pass, with whether an evaluation or the end of an epoch follows its step."""
         if self.job is not None:
             self.job.driver.dispatcher.on_batch(is_last=is_last)
+
+    def use_shared_order(self) -> None:
+        """Tell a strategy that chooses its exchange that the library divides one dataset among the workers."""
+        if isinstance(self._step_hooks, ChoosesStrategy):
+            self._step_hooks.use_shared_order()
 
     def set_progress(self, step: int, total_steps: float) -> None:
         """Tell the job how many steps the library has taken, unless a checkpoint has done so.

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
@@ -190,6 +191,8 @@ class GeartrainTrainer(Trainer):
             max_grad_norm=self.args.max_grad_norm or None,
         )
         job.driver.dispatcher.user_optimizers = [self.optimizer]
+        if isinstance(self.train_dataset, Sized) and not isinstance(self.train_dataset, IterableDataset):
+            self._loop.use_shared_order()
         if self._job_steps is not None:
             self._job_steps.connect(job)
             self._share_losses(job)

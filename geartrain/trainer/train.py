@@ -24,7 +24,7 @@ from geartrain.core.results.run_result import RunResult
 from geartrain.core.strategy import Strategy
 from geartrain.core.task.definition import Task, num_clients
 from geartrain.core.task.dry_run import check_has_metric, is_builtin, validate_task
-from geartrain.core.task.initial_model import keep_initial_model
+from geartrain.core.task.initial_model import initial_model, keep_initial_model, stop_keeping_initial_model
 from geartrain.core.task.large_model import has_room_for_models
 from geartrain.core.task.model_cache import cache_models
 from geartrain.core.trace.run_files import RUN_FILE
@@ -132,14 +132,21 @@ def _help_main_node(launch: LaunchedJob, config: TrainConfig, options: RunOption
     run, _ = _create_run(config)
     options.check_join(run)  # before this node waits
     launch.on_rank_zero(lambda: helper_node.check_can_save_model(options))
-    job = helper_node.wait_for_job(launch, options)
-    config = helper_node.config_for_job(config, run, job)
-    job_options = helper_node.options_for_job(options, config, job)
-    result = _train(launch, config, job_options)
+    task = run.training_task()
+    with keep_initial_model(options.seed) if _holds_whole_model(run, options) else nullcontext():
+        # The main node is loading its own model meanwhile. Unless the job has another seed, the worker takes this over.
+        if run.workers == 1 and _holds_whole_model(run, options) and is_builtin(task) and has_room_for_models(task, 2):
+            initial_model(task, options.seed)
+        job = helper_node.wait_for_job(launch, options)
+        config = helper_node.config_for_job(config, run, job)
+        job_options = helper_node.options_for_job(options, config, job)
+        if job_options.seed != options.seed:
+            stop_keeping_initial_model()
+        result = _train(launch, config, job_options)
     folder = options.out
     if folder is None or LEFT_EARLY_WARNING in result.warnings:
         return result
-    note = launch.on_rank_zero(lambda: helper_node.save_final_model(result, run.training_task(), folder))
+    note = launch.on_rank_zero(lambda: helper_node.save_final_model(result, task, folder))
     return result.replace(notes=(*result.notes, note))
 
 

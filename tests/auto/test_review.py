@@ -105,6 +105,14 @@ def test_the_table(link, exchange, nodes, step, gradient_bytes):
     assert exchange is None or set(job.exchanges[30:]) == {exchange}
 
 
+def test_a_failed_trial_of_exact_gradients_is_short():
+    assert Job([Node(link=0.3)]).run(300).exchanges.count(EXACT) == 2
+
+
+def test_a_job_that_could_save_only_seconds_stays_exact():
+    assert set(Job([Node(link=0.1)], SMALL).run(40).exchanges) == {EXACT}
+
+
 def test_small_gradients_on_a_fast_link_are_always_exact():
     assert set(Job([Node(link=0.01)], SMALL, jitter=0.1, update=0.2).run(300).exchanges) == {EXACT}
 

@@ -45,7 +45,18 @@ _LIBRARY_DIRS = (_PACKAGE_DIR, *_TORCH_DIRS, _STDLIB_DIR, *_SITE_PACKAGES_DIRS)
 
 @lru_cache(maxsize=4096)
 def _resolve_filename(filename: str) -> str:
-    return filename if filename.startswith("<") else str(Path(filename).resolve())
+    if filename.startswith("<"):
+        return filename
+    if os.path.islink(filename):
+        return os.path.realpath(filename)
+    folder, name = os.path.split(filename)
+    return os.path.join(_resolve_folder(folder), name)
+
+
+@lru_cache(maxsize=4096)
+def _resolve_folder(folder: str) -> str:
+    """A script may have imported thousands of modules, but from far fewer folders."""
+    return os.path.realpath(folder)
 
 
 def is_user_file(filename: str) -> bool:

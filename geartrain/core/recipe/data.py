@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import time
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -25,6 +26,8 @@ from geartrain.core.task.rng import fork_rng
 
 # A field that is augmented only now and then can be equal in all reads. It then almost certainly has its plain values.
 _NUM_READS = 4
+_MIN_READS = 2
+_MAX_SECONDS = 0.3  # after which no further read begins, since the first step waits for them
 _MAX_FIELDS = 8
 _TOLERANCE = 0.02  # relative; image decoders and resampling differ between machines; chosen
 
@@ -50,8 +53,9 @@ def describe_samples(name: str, source: DataSource, num_samples: int) -> Recipe:
 
 def describe_fields(name: str, read: Callable[[], Sequence[Any]]) -> Recipe:
     """Describe each field, such as the image and the label, of the samples that `read` returns, unless it is random."""
-    reads = []
-    for _ in range(_NUM_READS):
+    reads: list[list[Observation | None]] = []
+    deadline = time.monotonic() + _MAX_SECONDS
+    while len(reads) < _MIN_READS or (len(reads) < _NUM_READS and time.monotonic() < deadline):
         with fork_rng(0):
             reads.append(_observe_fields(read()))
     recipe: Recipe = {}

@@ -25,7 +25,7 @@ from geartrain.core.task.meta_model import build_meta_model
 from geartrain.core.task.model_cache import cached_deferred_model, cached_meta_model
 from geartrain.core.task.rng import fork_rng
 
-_NUM_SAMPLES = 64
+_NUM_SAMPLES = 32
 _NUM_WORKER_SAMPLES = 8
 
 

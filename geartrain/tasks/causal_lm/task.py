@@ -70,6 +70,7 @@ class CausalLM(Task):
     source = "your model and data: causal-lm:model=NAME,data=FILE"
     batch_per_worker = 8
     keeps_vocabulary = True
+    coupled_loss = False  # each token is predicted from its own sequence
 
     model: str = field(default="", metadata={"downloads": True})
     data: str = ""
