@@ -361,7 +361,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if weight is None:
             weight = 1.0
         if self._job is not None:
-            self._job.add_loss(weight * loss.detach().float(), weight)
+            self._job.add_loss(loss.detach().clone(), weight)
 
     def add_sums(self, values: Mapping[str, Tensor | float]) -> None:
         """Count values of this worker, which the next commit adds up over all workers."""

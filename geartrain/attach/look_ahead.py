@@ -15,7 +15,7 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import Any, SupportsFloat
 from weakref import WeakKeyDictionary
 
 import torch
@@ -27,6 +27,7 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import RunError
 from geartrain.common.torch_compat.loop_calls import ClipCall
 from geartrain.common.torch_compat.optimizer_steps import tensor_norms
+from geartrain.core.deferred_read import read_later
 from geartrain.core.elastic import adapt_option
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.hooks import LooksAhead
@@ -53,6 +54,7 @@ class LookAheadLoop:
         self._has_seen_step_begin = False
         self._awaits_backward = False
         self._gradient_norms: dict[Optimizer, Tensor] = {}  # for those that have yet to step
+        self._changes: list[SupportsFloat] = []  # whether they were found changed, in this step
         self._gradient_scale = 1.0
         self._options = ExitStack()
         self._computed_here: StepSettings | None = None  # as opposed to restored from a checkpoint
@@ -215,11 +217,23 @@ class LookAheadLoop:
     def _check_gradients(self, optimizers: Sequence[Optimizer]) -> None:
         for optimizer in optimizers:
             before = self._gradient_norms.get(optimizer)
-            if before is not None and _differ(before, self._norms_of_gradients(optimizer)):
-                self._stop_looking_ahead(
-                    "cannot repeat how the loop changes its gradients after backward",
-                    "change them only with torch.nn.utils.clip_grad_norm_ or torch.nn.utils.clip_grad_value_",
-                )
+            if before is None:
+                continue
+            after = self._norms_of_gradients(optimizer)
+            with untimed():
+                self._changes.append(before.shape != after.shape or read_later((before != after).any()))
+
+    def _stop_if_gradients_changed(self) -> None:
+        """Read the results of `_check_gradients`. After the update is launched, that does not leave the GPU idle."""
+        changes = self._changes
+        self._changes = []
+        with untimed():
+            has_changed = any(float(change) for change in changes)
+        if has_changed:
+            self._stop_looking_ahead(
+                "cannot repeat how the loop changes its gradients after backward",
+                "change them only with torch.nn.utils.clip_grad_norm_ or torch.nn.utils.clip_grad_value_",
+            )
 
     def _norms_of_gradients(self, optimizer: Optimizer) -> Tensor:
         return self._norms([p.grad for p in optimizer_parameters(optimizer) if p.grad is not None])
@@ -272,10 +286,12 @@ class LookAheadLoop:
         """Call instead of `StepHooks.after_step` if the loop has looked at its gradients, and has not stepped."""
         for optimizer in self.hooks.optimizers:
             self.after_optimizer_step(optimizer)
+        self._stop_if_gradients_changed()
         self.hooks.after_step()
 
     def end_step(self) -> None:
         """Call before `StepHooks.after_step`. Raises `RunError` unless all optimizers have stepped."""
+        self._stop_if_gradients_changed()
         step = self.hooks.current
         if step is not None and not all(step.options) and not self.hooks.is_blocking:
             raise RunError(

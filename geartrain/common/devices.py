@@ -11,6 +11,14 @@ from geartrain.common.compute_accounting import untimed
 
 DeviceType = Literal["cpu", "cuda", "mps"]
 
+SINGLE_THREAD_DEVICE_TYPES = {"mps"}
+"""On these devices, kernels from two threads crash the process (PyTorch issue 197805)."""
+
+
+def is_single_threaded(device: torch.device) -> bool:
+    """Return whether only the training thread may use tensors on `device`."""
+    return device.type in SINGLE_THREAD_DEVICE_TYPES
+
 
 def default_device_type() -> DeviceType:
     """Return the type of this machine's accelerator, or "cpu" if it has no supported one."""

@@ -237,11 +237,13 @@ class Context(ABC):
         """
 
     @abstractmethod
-    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+    def spawn(
+        self, fn: Callable[[], None], name: str, *, daemon: bool = False, uses_device: bool = True
+    ) -> BackgroundTask:
         """Run `fn` as a background task on this rank.
 
         The task sees the rank's process groups but should communicate on a dedicated one. A daemon task may block
-        forever; it ends with its rank.
+        forever; it ends with its rank. On Apple's GPU, a task that `uses_device` raises `ConfigurationError`.
         """
 
     @abstractmethod

@@ -119,6 +119,11 @@ class HookedWorker(Worker):
         backward = self._forward_backward(batch)
         if backward is None:
             return StepResult(None, batch.num_samples)
+        # Started here, these reads are complete once the host has waited for an exchange.
+        items = DeferredRead(backward.items) if isinstance(backward.items, Tensor) else backward.items
+        deferred_loss = None
+        if self.defers_reads and isinstance(backward.worker_loss, Tensor):
+            deferred_loss = DeferredRead(backward.worker_loss)
         if self.on_gradients is not None and self._stopwatch is not None:
             self._stopwatch.stop()
             self.on_gradients(ComputedGradients(samples=batch.num_samples, seconds=self._stopwatch, backward=backward))
@@ -149,13 +154,7 @@ class HookedWorker(Worker):
         self._after_update()
 
         # Reading the loss makes the host wait for the device, so it comes after all the work has been launched.
-        items = DeferredRead(backward.items) if isinstance(backward.items, Tensor) else backward.items
-        loss = None
-        deferred_loss = None
-        if self.defers_reads and isinstance(backward.worker_loss, Tensor):
-            deferred_loss = DeferredRead(backward.worker_loss)
-        else:
-            loss = self._read_loss(backward.worker_loss)
+        loss = self._read_loss(backward.worker_loss) if deferred_loss is None else None
         if loss is not None and not math.isfinite(loss):
             # The trainer is about to raise on this worker, and the others may still need its part of the exchange.
             hooks.apply_pending_updates()

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.core.context import Context
+from geartrain.core.deferred_read import read_later
 from geartrain.core.elastic import Assignment, ElasticLoop
 from geartrain.core.recipe.data import describe_length, describe_samples
 from geartrain.core.recipe.probe import probing
@@ -101,11 +102,11 @@ def identify_local_data(dataset: Any) -> str:
 
 @dataclass(frozen=True)
 class _StepLoss:
-    """A worker's part of the loss of the step that completes `steps` steps. `total` may still be on the device."""
+    """A worker's part of the loss of the step that completes `steps` steps. It may still be on the device."""
 
     steps: int
-    total: Tensor | float
-    denominator: float
+    mean: SupportsFloat
+    count: SupportsFloat
 
 
 class ElasticDriver(ElasticLoop):
@@ -184,15 +185,14 @@ class ElasticDriver(ElasticLoop):
         self._samples += samples
         self._job_samples += job_samples
 
-    def add_loss(self, total: Tensor | float, denominator: float) -> None:
-        """Count a loss of the current step, as a sum over `denominator` samples or tokens."""
-        if denominator > 0:  # the loss of a batch without tokens may be NaN
-            self._losses.append(_StepLoss(self.step + 1, total, denominator))
+    def add_loss(self, mean: SupportsFloat, count: SupportsFloat) -> None:
+        """Count a loss of the current step, which is the mean over `count` samples or tokens. Both may be tensors."""
+        self._losses.append(_StepLoss(self.step + 1, read_later(mean), read_later(count)))
 
     def add_sums(self, values: Mapping[str, Tensor | float]) -> None:
         """Count further values, which the commit adds up over all workers; see `Report`."""
         for name, value in values.items():
-            self._sums[name] = self._sums.get(name, 0.0) + value
+            self._sums.setdefault(name, []).append(read_later(value))
 
     def add_time(self, node_samples: int, seconds: SupportsFloat) -> None:
         """Measure the node's speed, from the time in which it has computed its share, which may be 0."""
@@ -211,7 +211,7 @@ class ElasticDriver(ElasticLoop):
         self._job_samples = 0
         self._compute_times: list[SupportsFloat] = []
         self._losses: list[_StepLoss] = []
-        self._sums: dict[str, Tensor | float] = {}
+        self._sums: dict[str, list[SupportsFloat]] = {}
         self.has_skipped = False
 
     def fail(self, error: Exception) -> None:
@@ -239,13 +239,14 @@ class ElasticDriver(ElasticLoop):
         loss_denominator = 0.0
         losses = []
         for loss in self._losses:
-            total = float(loss.total)
-            if not math.isfinite(total):
+            count = float(loss.count)
+            total = float(loss.mean) * count
+            if count <= 0 or not math.isfinite(total):  # the loss of a batch without tokens may be NaN
                 continue
             loss_sum += total
-            loss_denominator += loss.denominator
+            loss_denominator += count
             if loss.steps in (1, self.spec.steps) or loss.steps % self._loss_interval == 0:
-                losses.append((loss.steps, total, loss.denominator))
+                losses.append((loss.steps, total, count))
         report = Report(
             samples=self._samples,
             job_samples=self._job_samples,
@@ -255,7 +256,7 @@ class ElasticDriver(ElasticLoop):
             loss_sum=loss_sum,
             loss_denominator=loss_denominator,
             losses=tuple(losses),
-            sums={name: float(total) for name, total in self._sums.items()},
+            sums={name: sum(map(float, values)) for name, values in self._sums.items()},
             has_skipped=self.has_skipped,
             local_position=self.local_position,
         )

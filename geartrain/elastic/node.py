@@ -562,6 +562,7 @@ class JobNode(NodeSession):
         report = None
         if succeeded:
             report = membership.taken_report or self._loop.report()
+            membership.norms.start_reading()
             if not report.is_delayed:
                 report = report.replace(replica=self._summarize_replica(membership, exchange))
             report = _with_norms(report, membership.norms)
@@ -783,7 +784,8 @@ class JobNode(NodeSession):
 
 
 def _with_norms(report: Report, norms: UpdateNorms) -> Report:
-    return report.replace(update_norm=norms.contribution_norm(), is_result_finite=norms.is_result_finite())
+    contribution, result = norms.read()
+    return report.replace(update_norm=contribution, is_result_finite=math.isfinite(result))
 
 
 def _assignment_in(record: JobRecord, node_id: str, step: int) -> Assignment:

@@ -160,9 +160,10 @@ class GeartrainTrainer(Trainer):
         factors = step.factors
         if num_items_in_batch is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False:
             # The micro-batches' losses add up to this worker's mean over its tokens.
-            job.set_loss_denominator(num_items_in_batch)
+            num_items = float(num_items_in_batch)
+            job.set_loss_denominator(num_items)
             factors = [float(factor > 0) for factor in factors]
-            if num_items_in_batch == 0:
+            if num_items == 0:
                 num_items_in_batch = num_items_in_batch + 1
         self.current_gradient_accumulation_steps = len(step.batches)
         self._earlier_loss = 0

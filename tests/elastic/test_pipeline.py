@@ -43,7 +43,7 @@ class NodeContext:
 
     rng = shared_rng
 
-    def spawn(self, function, name, daemon):
+    def spawn(self, function, name, daemon, uses_device):
         thread = threading.Thread(target=function, name=name, daemon=daemon)
         thread.start()
         return thread

@@ -66,6 +66,25 @@ def launch(name, stream):
         return Kernel(name, stream, _num_kernels, activity.caller())
 
 
+class _DeviceTime:
+    """A clock that advances only while the host waits for the GPU."""
+
+    seconds = 0.0
+
+    def monotonic(self):
+        return self.seconds
+
+    def sleep(self, seconds):
+        self.seconds += seconds
+
+
+def stop_host_time():
+    """Make events show only the time of the kernels, and let nobody really wait. Call before any kernel takes time."""
+    global time
+    time = _DeviceTime()
+    _finish_times.clear()
+
+
 def occupy(stream, seconds):
     """Let the kernel that was just launched on `stream` take `seconds`."""
     with lock:

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.comm.collectives.registry import Collective
+from geartrain.common.devices import is_single_threaded
 from geartrain.core.context import BackgroundTask, Context
 
 
@@ -29,6 +30,8 @@ class BackgroundCollectives:
         name: Name of the background task.
         blocks_host: Whether the collectives block the host even on a GPU, as gloo's do, and so need the task. It
             runs them on the side stream, since a new thread's stream is not ordered with the caller's.
+        uses_device: False if the collectives touch only host memory. On a device that allows only one thread, others
+            run at once in `start`.
 
     Example:
         collective = BackgroundCollectives(ctx, group, ring_all_reduce)
@@ -45,17 +48,20 @@ class BackgroundCollectives:
         name: str = "collectives",
         *,
         blocks_host: bool = False,
+        uses_device: bool = True,
     ) -> None:
         self._group = group
         self._function = function
         self._requests = ctx.queue()
         self._completions = ctx.queue()
         self._num_pending = 0
-        self._stream = torch.cuda.Stream(ctx.device, priority=-1) if ctx.has_own_gpu else None
+        self._stream = torch.cuda.Stream(ctx.device, priority=-1) if ctx.has_own_gpu and uses_device else None
         self._task: BackgroundTask | None = None
-        if self._stream is None or blocks_host:
+        # Simulated ranks are threads anyway, and wait for each other.
+        may_use_thread = not uses_device or not is_single_threaded(ctx.device) or ctx.control_plane.has_virtual_clock
+        if may_use_thread and (self._stream is None or blocks_host):
             # A daemon task does not keep this rank alive while it waits for a peer that has died.
-            self._task = ctx.spawn(self._loop, name, daemon=True)
+            self._task = ctx.spawn(self._loop, name, daemon=True, uses_device=uses_device)
 
     def _loop(self) -> None:
         while True:

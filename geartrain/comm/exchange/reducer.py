@@ -28,6 +28,7 @@ from geartrain.comm.exchange.pipeline import BucketPipeline, BucketSteps, PhaseI
 from geartrain.comm.exchange.server import SERVER_LOG_NAME
 from geartrain.comm.exchange.transfers import Sum, Transfer
 from geartrain.common.compute_accounting import cache_op_costs, untimed
+from geartrain.common.devices import is_single_threaded
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import BucketLayout
 from geartrain.core.membership import Members
@@ -138,11 +139,14 @@ class Reducer:
         needs_task = background and parts.has_two_phases
         if not self._launches_in_start:
             needs_task = background or overlap
-        if ctx.elastic is not None and any(spec.device.type == "mps" for spec in specs):  # only one thread may use it
+        if ctx.elastic is not None and any(is_single_threaded(spec.device) for spec in specs):
             needs_task = False
+        uses_device = any(spec.device.type != "cpu" for spec in specs)
         self._task: BackgroundCollectives | None = None
         if needs_task and (self._members_can_change or self._server_log is not None):  # both go through the host
-            self._task = BackgroundCollectives(ctx, ctx.workers, _unused, "exchange", blocks_host=True)
+            self._task = BackgroundCollectives(
+                ctx, ctx.workers, _unused, "exchange", blocks_host=True, uses_device=uses_device
+            )
         elif needs_task and ctx.num_workers > 1:
             self._task = BackgroundCollectives(ctx, new_worker_group(ctx), _unused, "exchange")
         elif ctx.holds_shard and ctx.num_workers > 1 and (background or (overlap and not parts.is_lossless)):

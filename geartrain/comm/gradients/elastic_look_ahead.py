@@ -26,6 +26,7 @@ from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.gradients.ddp_hooks import load_model_and_optimizer, model_and_optimizer_state
 from geartrain.comm.gradients.look_ahead import LookAheadHooks, StepSettings
+from geartrain.common.devices import is_single_threaded
 from geartrain.common.torch_compat.optimizer_steps import tensor_norms
 from geartrain.core.context import Context
 from geartrain.core.gradients.finite import BufferGuard
@@ -59,11 +60,13 @@ class ElasticLookAheadHooks(LookAheadHooks):
         self, parts: ExchangeParts, ctx: Context, loop: TrainingLoop, *, bucket_size: int | None, may_offload: bool
     ) -> None:
         # Only the training thread may use Apple's GPU, so the exchange works on copies in host memory.
-        self._exchanges_copies = ctx.device.type == "mps"
+        self._exchanges_copies = is_single_threaded(ctx.device)
         may_offload = may_offload and not self._exchanges_copies
         super().__init__(parts, ctx, loop, bucket_size=bucket_size, may_offload=may_offload)
         self._buffer_guard = BufferGuard(loop.model)
-        self._task = BackgroundCollectives(ctx, ctx.workers, _unused, "commit", blocks_host=True)
+        self._task = BackgroundCollectives(
+            ctx, ctx.workers, _unused, "commit", blocks_host=True, uses_device=not self._exchanges_copies
+        )
         self._round: _Round | None = None
         self._loss_error: Tensor | None = None
         self._rejected_step: StepSettings | None = None

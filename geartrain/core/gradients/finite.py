@@ -9,13 +9,15 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor, nn
 
+from geartrain.core.deferred_read import DeferredRead
+
 MIN_LOSS_SCALE = 1.0
 """A gradient that is not finite at this loss scale is a fault. As an overflow, it would make all nodes skip forever."""
 
 
 def is_finite(tensors: Iterable[Tensor]) -> bool:
     """Return whether the tensors' norms are finite, which also rules out values whose squares overflow, as in Adam."""
-    return math.isfinite(_read_total([_norm(tensor) for tensor in tensors]))
+    return math.isfinite(_TotalNorm([_norm(tensor) for tensor in tensors]).read())
 
 
 def _norm(tensor: Tensor) -> Tensor:
@@ -24,22 +26,27 @@ def _norm(tensor: Tensor) -> Tensor:
     return norm
 
 
-def _read_total(norms: Sequence[Tensor]) -> float:
-    by_device = defaultdict[torch.device, list[Tensor]](list)
-    for norm in norms:
-        by_device[norm.device].append(norm)
-    total = 0.0
-    for device_norms in by_device.values():
-        total = math.hypot(total, *torch.stack(device_norms).tolist())
-    return total
+class _TotalNorm:
+    """The norm of several tensors together, on its way to the host."""
+
+    def __init__(self, norms: Sequence[Tensor]) -> None:
+        by_device = defaultdict[torch.device, list[Tensor]](list)
+        for norm in norms:
+            by_device[norm.device].append(norm)
+        vectors = [torch.stack(device_norms) for device_norms in by_device.values()]
+        self._vectors = [DeferredRead(vector) if vector.is_cuda else vector for vector in vectors]
+
+    def read(self) -> float:
+        return math.hypot(*(norm for vector in self._vectors for norm in vector.tolist()))
 
 
 class UpdateNorms:
-    """The norms of what one worker sends and receives in a round. Only reading them waits for the device."""
+    """The norms of what one worker sends and receives in a round. Reading them waits for the device once."""
 
     def __init__(self) -> None:
         self._contribution: list[Tensor] = []
         self._result: list[Tensor] = []
+        self._totals: tuple[_TotalNorm, _TotalNorm] | None = None
 
     def add_contribution(self, tensor: Tensor) -> None:
         """Count values before they are encoded, since a codec may drop a NaN, or keep it in its residual."""
@@ -53,15 +60,22 @@ class UpdateNorms:
         """Count values that the round would apply."""
         self._result.append(_norm(tensor))
 
-    def contribution_norm(self) -> float | None:
-        """Return None if this worker has contributed nothing."""
-        return _read_total(self._contribution) if self._contribution else None
+    def start_reading(self) -> None:
+        """Call once all values are counted. If the host then waits for other work, reading costs no further wait."""
+        if self._totals is None:
+            self._totals = (_TotalNorm(self._contribution), _TotalNorm(self._result))
 
-    def is_result_finite(self) -> bool:
-        return math.isfinite(_read_total(self._result))
+    def read(self) -> tuple[float | None, float]:
+        """Return the norm of the contribution, or None if there is none, and that of the result."""
+        self.start_reading()
+        assert self._totals is not None, "reading has started"
+        contribution, result = self._totals
+        return contribution.read() if self._contribution else None, result.read()
 
     def are_finite(self) -> bool:
-        return math.isfinite(_read_total([*self._contribution, *self._result]))
+        """Return whether both norms are finite."""
+        contribution, result = self.read()
+        return math.isfinite(contribution or 0.0) and math.isfinite(result)
 
 
 class BufferGuard:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, SupportsFloat
 
 import torch
 import torch.distributed as dist
@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.compute_accounting import repeatable_hook, trace_forward
 from geartrain.common.torch_compat import scale_tensors_in_place
+from geartrain.core.deferred_read import read_later
 from geartrain.core.gradients.backward import weighted_backward
 from geartrain.core.gradients.buckets import GradientBuckets, find_nonfinite_flag_param, trainable_parameters
 from geartrain.core.gradients.loss_scaler import LossScaler
@@ -78,9 +79,11 @@ class TaskBackward(Stateful):
         self._samples = 0
         self._items_per_sample: float | Tensor = 1.0
         self._own_items: tuple[float | Tensor, int] = (1.0, 1)
+        self._item_reads: tuple[SupportsFloat, SupportsFloat] = (1.0, 1.0)  # own items, and the group's per sample
         self._has_counted_items = False
         self._finite_flags: list[Tensor] = []
         self._loss: Tensor | None = None
+        self._finite: tuple[int, bool, bool] | None = None  # the last `_read_finite`, and the flags that it has seen
         self._overflow_counts: tuple[float, ...] | None = None
         self._hooks: list[RemovableHandle] = []
         self.add_parameters(trainable_parameters(model))
@@ -113,6 +116,7 @@ class TaskBackward(Stateful):
         with self.waiting():
             self._items_per_sample = one_if_zero(self._items_per_sample_of_group())
         self._own_items = (self._items, self._samples)
+        self._item_reads = (read_later(self._items), read_later(self._items_per_sample))
         self._items = 0.0
         self._samples = 0
         if not is_first:
@@ -136,7 +140,8 @@ class TaskBackward(Stateful):
         items, samples = self._own_items
         if isinstance(items, Tensor) and items.is_meta:
             return 1.0, 1.0
-        return float(items) / samples, float(self._items_per_sample)
+        own, of_group = self._item_reads
+        return float(own) / samples, float(of_group)
 
     def _items_per_sample_of_group(self) -> float | Tensor:
         if not isinstance(self._items, Tensor):
@@ -191,6 +196,7 @@ class TaskBackward(Stateful):
             self.after_microbatch(self.backward(loss, microbatch, microbatch.weight))
         if self.scaler:
             self._loss = total.mean
+            self._finite = None
         return total
 
     @repeatable_hook
@@ -212,7 +218,18 @@ class TaskBackward(Stateful):
         """Return whether a finite loss has given infinite gradients, between `accumulate` and `check_overflow`."""
         if self._loss is None or not self._finite_flags:
             return False
-        return bool(self._loss.isfinite()) and not torch.stack(self._finite_flags).all()
+        is_loss_finite, are_gradients_finite = self._read_finite(self._loss)
+        return is_loss_finite and not are_gradients_finite
+
+    def _read_finite(self, loss: Tensor) -> tuple[bool, bool]:
+        """Return whether this step's loss is finite, and whether its gradients are. It waits for the device once."""
+        flags = self._finite_flags
+        if not flags:
+            return math.isfinite(loss.item()), True
+        if self._finite is None or self._finite[0] != len(flags) or loss is not self._loss:
+            is_loss_finite, *others = torch.stack([loss.isfinite().to(flags[0].device), *flags]).tolist()
+            self._finite = (len(flags), is_loss_finite, all(others))
+        return self._finite[1:]
 
     def assume_overflow(self) -> None:
         """Make `check_overflow` report one, because another node has had it."""
@@ -222,8 +239,8 @@ class TaskBackward(Stateful):
         """Count the ranks of `group` with a float16 overflow in this step. Otherwise `check_overflow` does."""
         if self.scaler is None or loss.is_meta:
             return
-        overflowed = bool(self._finite_flags) and not torch.stack(self._finite_flags).all()
-        self._overflow_counts = self._all_reduce(group, overflowed, not math.isfinite(loss.item()))
+        is_loss_finite, are_gradients_finite = self._read_finite(loss)
+        self._overflow_counts = self._all_reduce(group, not are_gradients_finite, not is_loss_finite)
 
     def check_overflow(self, loss: Tensor) -> bool:
         """Return whether a float16 gradient overflowed in the group, and adapt the scale. Call once per step."""
@@ -249,6 +266,7 @@ class TaskBackward(Stateful):
         self._overflow_counts = None
         self._finite_flags = []
         self._loss = None
+        self._finite = None
 
     def _all_reduce(self, group: dist.ProcessGroup | None, *values: float) -> tuple[float, ...]:
         if group is None or group.size() == 1:

@@ -49,7 +49,6 @@ def project(tensors: Iterable[Tensor]) -> Projection:
     """
     sums: dict[torch.device, Tensor] = {}
     norms = defaultdict[torch.device, list[Tensor]](list)
-    factors: dict[torch.device, Tensor] = {}
     epsilon = torch.finfo(torch.float32).eps
     row = 0
     for tensor in tensors:
@@ -62,7 +61,6 @@ def project(tensors: Iterable[Tensor]) -> Projection:
         device = tensor.device
         if device not in sums:
             sums[device] = torch.zeros(_COLUMNS, dtype=torch.float32, device=device)
-            factors[device] = torch.from_numpy(_row_factors()).to(device)
         block_rows = _CPU_BLOCK_ROWS if tensor.is_cpu else _DEVICE_BLOCK_ROWS
         for block in tensor.reshape(-1).split(block_rows * _COLUMNS):
             block = block.float()
@@ -71,25 +69,27 @@ def project(tensors: Iterable[Tensor]) -> Projection:
                 block = torch.nn.functional.pad(block, (0, -len(block) % _COLUMNS))
             rows = block.view(-1, _COLUMNS)
             # Not a matrix product, which TF32 or autocast would round.
-            sums[device] += (rows * factors[device][row : row + len(rows)]).sum(0)
+            sums[device] += (rows * _row_factors(device)[row : row + len(rows)]).sum(0)
             row = (row + len(rows)) % _NUM_ROW_FACTORS
 
     total = np.zeros(_COLUMNS)
     norm = 0.0
     with np.errstate(invalid="ignore"):
         for device, column_sums in sums.items():
-            total += column_sums.cpu().numpy()
-            norm = math.hypot(norm, *torch.stack(norms[device]).tolist())
+            on_host = torch.cat([column_sums, torch.stack(norms[device])]).cpu()  # one wait for the device
+            total += on_host[:_COLUMNS].numpy()
+            norm = math.hypot(norm, *on_host[_COLUMNS:].tolist())
         values = (_column_factors() * total).sum(1)
     return Projection(tuple(values.tolist()), norm, epsilon)
 
 
 @cache
-def _row_factors() -> np.ndarray:
+def _row_factors(device: torch.device) -> Tensor:
     """Return a column of factors near 1 or -1. Its beginning is repeated, so that a block can start anywhere."""
     generator = np.random.RandomState(0)  # unlike newer generators, it is the same in every version of NumPy
     factors = generator.uniform(0.5, 1.5, _NUM_ROW_FACTORS) * generator.choice([-1, 1], _NUM_ROW_FACTORS)
-    return np.concatenate([factors, factors[:_DEVICE_BLOCK_ROWS]]).astype(np.float32)[:, None]
+    column = np.concatenate([factors, factors[:_DEVICE_BLOCK_ROWS]]).astype(np.float32)[:, None]
+    return torch.from_numpy(column).to(device)
 
 
 @cache

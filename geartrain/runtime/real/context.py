@@ -15,7 +15,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.common.devices import is_single_threaded
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.seeding import derive_seed
 from geartrain.core.clock import Stopwatch
 from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
@@ -236,7 +238,16 @@ class RealContext(Context):
             self._groups.add(group)
         return group
 
-    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+    def spawn(
+        self, fn: Callable[[], None], name: str, *, daemon: bool = False, uses_device: bool = True
+    ) -> BackgroundTask:
+        if uses_device and is_single_threaded(self.device):
+            raise ConfigurationError(
+                "the thread {!r} of this strategy would crash on {}\n  give {}, or another strategy",
+                name,
+                self.device.type,
+                Option("device", "cpu"),
+            )
         task = RealBackgroundTask(self, fn, name, daemon)
         self._tasks.append(task)
         return task
@@ -288,7 +299,7 @@ class RealContext(Context):
                     raise EOFError("the run has ended")
                 timeout = None
                 if deadline is not None:
-                    timeout = deadline - self.clock.now()
+                    timeout = deadline - self.recorder.now()
                     if timeout <= 0:
                         return False
                 self.changed.wait(timeout)

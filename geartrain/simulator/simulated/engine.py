@@ -342,7 +342,9 @@ class SimulatedContext(Context):
         name = f"group-{self._num_groups}"
         return self._register_group(name, tuple(ranks)) if self.rank in ranks else None
 
-    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+    def spawn(
+        self, fn: Callable[[], None], name: str, *, daemon: bool = False, uses_device: bool = True
+    ) -> BackgroundTask:
         now = self._scheduler.run_earlier_events().now
         thread = self._ranks.spawn_background_task(self._state, name, fn, daemon, now)
         return SimulatedBackgroundTask(self._simulation, thread)

@@ -339,9 +339,8 @@ class ElasticWorkSource(WorkSource):
         driver.local_position = self._job_batches.local_position
         if self._is_first_of_shard:
             backward = computed.backward
-            denominator = float(computed.samples if backward.items is None else backward.items)
             driver.add_samples(computed.samples)
-            driver.add_loss(float(backward.worker_loss) * denominator, denominator)
+            driver.add_loss(backward.worker_loss, computed.samples if backward.items is None else backward.items)
 
     def recover(self, error: Exception) -> StepResult:
         if self._phase is _Phase.UPDATING or not self._can_stop_alone:

@@ -1,0 +1,82 @@
+"""Elastic jobs on GPUs that work through a queue: shares, waits of the host, and the threads that use the device."""
+
+import pytest
+
+import geartrain as gt
+from geartrain.common import devices
+from geartrain.common.errors import ConfigurationError
+from tests.elastic import gpu_loops
+from tests.elastic.gpu_loops import BATCH, LOOPS
+from tests.fake_cuda import activity, streams
+from tests.fake_cuda.processes import run_nodes_with_fake_gpus, with_fake_gpu
+from tests.job_server import start_server
+
+pytestmark = [
+    pytest.mark.multi,
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:::lightning"),
+    pytest.mark.filterwarnings("ignore:barrier"),  # PyTorch's, about a call in Lightning
+    pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"),
+    pytest.mark.timeout(300),
+]
+
+STEPS = 12
+LONG_STEPS = 48
+MAX_SYNCHRONIZATIONS = 3
+LOOK_AHEAD = "ddp:codec=int4,delay=1"
+
+
+def run_job(folder, node, min_nodes=2):
+    with start_server(folder / "server", min_nodes=min_nodes) as server:
+        return run_nodes_with_fake_gpus(node, server.invite.encode())
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_shares_follow_the_speed_of_the_gpus(loop, tmp_path):
+    def node(index):
+        streams.stop_host_time()
+        gpu_loops.set_speed(seconds_per_batch=[1, 3][index])
+        sizes = []
+        LOOPS[loop]("auto", STEPS, sizes.append)
+        return sizes[-1]
+
+    assert run_job(tmp_path, node) == [BATCH * 3 // 4, BATCH // 4]
+
+
+@pytest.mark.parametrize(
+    ("loop", "strategy", "options"),
+    [
+        ("attach", "ddp", {}),
+        ("attach", LOOK_AHEAD, {}),
+        ("train", "ddp:codec=int4", {"reads_more": True}),
+        ("train", LOOK_AHEAD, {"reads_more": True}),
+        ("train", "local_sgd:period=4", {}),
+        ("Trainer", LOOK_AHEAD, {}),
+        ("Lightning", "auto", {}),
+    ],
+)
+def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, tmp_path):
+    def node(index):
+        counts = []
+        with activity.recording() as recorded:
+            LOOPS[loop](strategy, STEPS, lambda size: counts.append(len(recorded.synchronizations)), **options)
+        return recorded.synchronizations[counts[-6] : counts[-2]]
+
+    for places in run_job(tmp_path, node):
+        own = [place for place in places if not place.startswith("transformers.")]  # it has three in any run
+        assert 0 < len(own) <= 4 * MAX_SYNCHRONIZATIONS
+
+
+def imitate_apple_gpu():
+    devices.SINGLE_THREAD_DEVICE_TYPES.add("cuda")
+
+
+def test_a_strategy_cannot_compute_in_a_thread_on_an_apple_gpu():
+    def run():
+        imitate_apple_gpu()
+        ctx = gt.init()
+        ctx.spawn(lambda: None, "host", uses_device=False).join()
+        with pytest.raises(ConfigurationError, match="thread"):
+            ctx.spawn(lambda: None, "device")
+
+    with_fake_gpu(run)
