@@ -31,6 +31,7 @@ class SimulatedJob:
     """Holds the server and the nodes, and checks the invariants.
 
     Args:
+        looks_ahead: Whether a round may be committed while the next step computes. Then no step is repeated.
         noise: The probability with which each heartbeat is lost, and with which it is up to `max_delay` seconds late.
 
     Attributes:
@@ -38,9 +39,10 @@ class SimulatedJob:
         events: Those of all main nodes.
     """
 
-    def __init__(self, seed=0, *, steps=10**6, repeats_steps=True, noise=0.0, max_delay=4.0):
+    def __init__(self, seed=0, *, steps=10**6, repeats_steps=True, looks_ahead=False, noise=0.0, max_delay=4.0):
         self.random = random.Random(seed)
-        self.spec = JobSpec(strategy="ddp", batch=BATCH, steps=steps, repeats_steps=repeats_steps)
+        self.spec = JobSpec(strategy="ddp", batch=BATCH, steps=steps, repeats_steps=repeats_steps and not looks_ahead)
+        self.looks_ahead = looks_ahead
         self.noise = noise
         self.max_delay = max_delay
         self.now = 0.0
@@ -167,6 +169,7 @@ class SimulatedNode:
             self.protocol.begin(node, self._spec, origin)
             self.protocol.can_catch_up = catches_up
         self._program = self._main()
+        self._background = iter(())
 
     # --- faults ---
 
@@ -201,6 +204,7 @@ class SimulatedNode:
             self.protocol.tick(hang_activity if job.now < hang_end else self._activity)
             self.send_heartbeat(self._payload)
             self._next_heartbeat = job.now + 0.5
+        next(self._background, None)
         if job.now >= hang_end:
             next(self._program, None)
         if self.is_main:
@@ -245,7 +249,8 @@ class SimulatedNode:
             if action in ("end", "quit"):
                 return "finished" if action == "end" else "left"
             if action == "train":
-                yield from self._finish() if is_finishing else self._step()
+                take_steps = self._look_ahead if self._job.looks_ahead else self._step
+                yield from self._finish() if is_finishing else take_steps()
                 continue
             if action == "download" or (action == "wait" and not self.is_main and self.protocol.can_catch_up):
                 self._download()
@@ -272,22 +277,72 @@ class SimulatedNode:
     def _step(self):
         step = len(self.model)
         share = self.protocol.record.share(self.id, step)
+        report = yield from self._compute_share(step, share)
+        yield from self._run_round(step, share, report)
+
+    def _look_ahead(self):
+        """Take steps until one waits for its own round. The shares come from the record of the round in flight."""
+        record = self.protocol.record
+        finish_previous = iter(())
+        for step in itertools.count(len(self.model)):
+            share = record.share(self.id, step)
+            report = yield from self._compute_share(step, share)
+            yield from finish_previous
+            if (yield from _poll(self.protocol.poll_round, f"step {step}")) != "exchange":
+                self._apply(Update(None, tuple(share)))
+                return
+            record = self.protocol.record
+            must_wait = len(record.members) == 1 or (record.is_delayed and record.pause_step is not None)
+            report = report.replace(is_delayed=not must_wait)
+            outcome = []
+            self._background = self._acknowledge(step, share, report, outcome)
+            next(self._background, None)
+            finish_previous = self._collect(step, share, report, outcome)
+            is_saved = self._job.random.random() < 0.1  # by a script, of which the other nodes know nothing
+            if must_wait or is_saved or self.is_leaving or step + 1 == record.spec.steps:
+                yield from finish_previous
+                return
+            self.protocol.step = step + 1
+
+    def _acknowledge(self, step, share, report, outcome):
+        update = yield from self._exchange(share)
+        while update is not None and not self.protocol.acknowledge(report, step + 1):
+            yield
+        if update is not None and self.is_main and self.protocol.latest.state_id == update.round_id:
+            self._job.commits.add(update.round_id)
+        outcome.append(update)
+
+    def _collect(self, step, share, report, outcome):
+        while not outcome:
+            yield
+        if not (yield from self._commit(outcome[0], report, step)):
+            yield from self._run_round(step, share, report)
+
+    def _compute_share(self, step, share):
         self.shares[step] = share
         yield from self._compute(len(share))
-        report = Report(samples=len(share), job_samples=BATCH, speed=self._meter.speed)
+        return Report(samples=len(share), job_samples=BATCH, speed=self._meter.speed)
+
+    def _run_round(self, step, share, report):
         required_share = share if self._spec.repeats_steps else None
         while (yield from _poll(self.protocol.poll_round, f"step {step}", required_share)) == "exchange":
             update = yield from self._exchange(share)
-            if update is not None and (yield from _poll(self.protocol.poll_commit, report, step + 1)) == "apply":
-                if self.is_main:
-                    self._job.commits.add(update.round_id)
-                assert update.round_id in self._job.commits, "a node has applied a round that was not committed"
-                break
-        else:
-            if self._spec.repeats_steps:
+            if (yield from self._commit(update, report, step)):
                 return
-            assert not self.is_main, "the main node has dropped out"
-            update = Update(None, tuple(share))
+        if not self._spec.repeats_steps:
+            self._apply(Update(None, tuple(share)))
+
+    def _commit(self, update, report, step):
+        if update is None or (yield from _poll(self.protocol.poll_commit, report, step + 1)) != "apply":
+            return False
+        if self.is_main:
+            self._job.commits.add(update.round_id)
+        assert update.round_id in self._job.commits, "a node has applied a round that was not committed"
+        self._apply(update)
+        return True
+
+    def _apply(self, update):
+        assert update.round_id is not None or not self.is_main, "the main node has dropped out"
         self._set_model((*self.model, update))
         if len(self.model) % 5 == 0:
             self._save()

@@ -73,7 +73,7 @@ def end_and_restart(job, fault, victim):
 
 def run_with_faults(seed, faults, *, spares_main):
     """Return the job, and the longest time between two steps of its main node."""
-    job = SimulatedJob(seed, steps=STEPS, repeats_steps=seed % 2 == 0, noise=0.05)
+    job = SimulatedJob(seed, steps=STEPS, repeats_steps=seed % 3 == 0, looks_ahead=seed % 3 == 2, noise=0.05)
     start_together(job, 2)
     step_times = {}
 
@@ -100,7 +100,7 @@ def run_with_faults(seed, faults, *, spares_main):
     return job, max(later - earlier for earlier, later in itertools.pairwise(step_times.values()))
 
 
-@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 6))])
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(3, 6))])
 def test_no_fault_of_another_node_or_the_server_costs_the_main_node_a_commit_or_more_than_a_deadline(seed):
     job, longest_pause = run_with_faults(seed, ALL_FAULTS, spares_main=True)
     assert job.record.num_commits == STEPS + 1
@@ -111,7 +111,7 @@ def test_no_fault_of_another_node_or_the_server_costs_the_main_node_a_commit_or_
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 10))]
+    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(3, 12))]
 )
 def test_the_job_ends_with_one_model_after_any_faults(seed):
     run_with_faults(seed, ALL_FAULTS, spares_main=False)
