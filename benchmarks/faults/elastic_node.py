@@ -52,6 +52,7 @@ class NodeTracer:
         self._node = node
         self._loop = loop
         _observe(loop, "on_commit", after=self._on_commit)
+        _observe(loop, "on_taken_commit", after=self._on_commit)
         self._write("start")
 
     def _on_work(self, _: ElasticDriver) -> None:

@@ -263,6 +263,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             if order_checksum(order) != order_checksum(self.position.order):
                 decision = [_encode_generator(state) for state in order]
         start = time.monotonic()
+        self.dispatcher.apply_last_mean()  # as the main node has for its evaluation
         decisions = self.node.all_gather(decision)
         if self._step_end_time is not None:  # this wait is no part of the script's pause
             self._step_end_time += time.monotonic() - start

@@ -120,6 +120,7 @@ CODECS = ["fp16", "bf16", "int8", "int4", "top_k", "random_k", "low_rank", "qsgd
     [
         *(f"ddp:codec={codec}" for codec in CODECS),
         *(f"diloco:period=3,delay=1,codec={codec}" for codec in CODECS),
+        "ddp:codec=int4,delay=1",
         "sign_sgd",
         "ddp:aggregator=median",
         "local_sgd:period=3",
@@ -175,7 +176,9 @@ def test_a_replica_restarts_after_its_inner_optimizer_has_failed():
     assert_finite(loops)
 
 
-@pytest.mark.parametrize(("strategy", "scale"), [("ddp", None), ("ddp", 4), ("diloco:period=2,delay=1", None)])
+@pytest.mark.parametrize(
+    ("strategy", "scale"), [("ddp", None), ("ddp", 4), ("ddp:delay=1", None), ("diloco:period=2,delay=1", None)]
+)
 def test_a_node_that_keeps_failing_is_evicted(strategy, scale):
     loops, events = run_job(strategy, bad_batches(range(2, STEPS)), initial_scale=scale)
     assert events == ["rejected", "rejected", "evicted"]
@@ -190,7 +193,7 @@ def test_a_main_node_that_keeps_failing_stops_the_job():
     assert_finite(loops)
 
 
-@pytest.mark.parametrize("strategy", ["ddp", "diloco:period=2"])
+@pytest.mark.parametrize("strategy", ["ddp", "ddp:delay=1", "diloco:period=2"])
 def test_if_all_nodes_fail_they_stop_with_the_last_good_weights(strategy):
     loops, _ = run_job(strategy, bad_batches([4], nodes=(0, 1)))
     assert all(loop.has_failed for loop in loops)
@@ -199,7 +202,7 @@ def test_if_all_nodes_fail_they_stop_with_the_last_good_weights(strategy):
     assert_same_weights(loops, healthy[0].model)
 
 
-@pytest.mark.parametrize("strategy", ["ddp", "diloco:period=2"])
+@pytest.mark.parametrize("strategy", ["ddp", "ddp:delay=1", "diloco:period=2"])
 def test_overflows_of_a_loss_scaler_are_no_failures(strategy):
     loops, events = run_job(strategy, bad_batches(range(6), factor=1e6), initial_scale=2.0**127)
     assert events == []
@@ -214,8 +217,9 @@ def corrupt_weights(factor):
     return fault
 
 
-def test_drift_is_repaired():
-    loops, events = run_job("ddp", corrupt_weights(1.002), num_nodes=3)
+@pytest.mark.parametrize("strategy", ["ddp", "ddp:delay=1"])
+def test_drift_is_repaired(strategy):
+    loops, events = run_job(strategy, corrupt_weights(1.002), num_nodes=3)
     assert events == ["repaired"]
     assert not any(loop.has_failed for loop in loops)
     assert all(torch.equal(loop.model[2].weight, loops[1].model[2].weight) for loop in loops)

@@ -23,6 +23,7 @@ from tests.faults import elastic_loops
 DDP = Method()
 DILOCO = Method(period=3)
 DELAYED_TOP_K = Method(period=3, delay=2, density=0.25, width=LARGE_WIDTH)
+LOOK_AHEAD = "ddp:codec=int4,delay=1"
 SHORT_TIMEOUT = "20 s"
 SHORT_DEADLINE = 8.0
 
@@ -155,7 +156,23 @@ def kill_and_join(folder, strategy, workers=(1, 1, 1), **options):
         assert "repaired" not in job.output("a")
 
 
-def unequal_nodes_with_buffers_and_a_moving_average(folder):
+def faults_with_a_mean_in_flight(folder):
+    with ElasticJob(folder, LOOK_AHEAD, checkpoint_every=5) as job:
+        job.start("a", workers=2)
+        job.start("b")
+        job.wait_for_rounds("ab", 3)
+        with job.hold("b", "exchange"):
+            job.kill("b")
+        job.start("c")
+        job.wait_for_rounds("ac", 3)
+        job.raise_error("a")
+        job.start("a", workers=2)
+        job.wait_for_rounds("ac", 3)
+        job.finish("ac")
+        assert not any(word in job.output("a") for word in ("repaired", "evicted", "rejected"))
+
+
+def unequal_nodes_with_buffers_and_a_moving_average(folder, strategy):
     task = {
         "model": lambda: nn.Sequential(build_model().float(), nn.BatchNorm1d(32)),
         "loss": lambda model, batch: (model(batch[0].float()) - batch[1].float()).square().mean(),
@@ -163,7 +180,7 @@ def unequal_nodes_with_buffers_and_a_moving_average(folder):
         "ema_decay": 0.5,
         "autocast": torch.float16,
     }
-    kill_and_join(folder, "ddp", workers=(1, 3, 2), task=task)
+    kill_and_join(folder, strategy, workers=(1, 3, 2), task=task)
 
 
 def auto_on_a_slow_link(folder):
@@ -236,7 +253,12 @@ SCENARIOS = {
         strategy="streaming_diloco:period=8,period_seconds=1,fragments=2,delay=1,weights=equal",
         workers=(1, 2, 1),
     ),
-    "unequal_nodes": unequal_nodes_with_buffers_and_a_moving_average,
+    "unequal_nodes": partial(unequal_nodes_with_buffers_and_a_moving_average, strategy="ddp"),
+    "look_ahead": faults_with_a_mean_in_flight,
+    "node_faults_look_ahead": partial(node_faults, method=LOOK_AHEAD),
+    "main_faults_look_ahead": partial(main_node_faults, method=LOOK_AHEAD),
+    "unequal_look_ahead": partial(unequal_nodes_with_buffers_and_a_moving_average, strategy=LOOK_AHEAD),
+    "attach_look_ahead": partial(kill_and_join, strategy=LOOK_AHEAD, program=elastic_loops.plain, workers=(2, 1, 2)),
     "auto": auto_on_a_slow_link,
     "too_few_nodes": the_main_node_saves_if_too_few_are_left,
     "slow_link": a_slow_link_is_no_failure,

@@ -14,7 +14,7 @@ from tests.job_server import require_nats_server
 # The scenarios of one line run at the same time.
 CI_SCENARIOS = [
     "node_faults_ddp node_faults_delay_and_feedback main_faults_ddp other_options",
-    "auto_shares attach_shares worker_raises_ddp sharded_ddp",
+    "auto_shares attach_shares worker_raises_ddp sharded_ddp look_ahead",
 ]
 SLOW_SCENARIOS = [
     "main_faults_delay_and_feedback ddp_with_feedback worker_raises_diloco",
@@ -23,6 +23,8 @@ SLOW_SCENARIOS = [
     "streaming sparta cocod_sgd periods_by_time",
     "int2_stream",
     "unequal_nodes auto",
+    "node_faults_look_ahead main_faults_look_ahead",
+    "unequal_look_ahead attach_look_ahead",
     "too_few_nodes slow_link dropped_straggler",
     "attach_ddp attach_diloco attach_auto",
     "attach_sharded_ddp attach_sharded_diloco",

@@ -9,9 +9,13 @@ from collections import Counter
 
 import pytest
 import torch
+from torch.nn.functional import mse_loss
+from torch.optim.lr_scheduler import LambdaLR
 
+from tests.comm.gradients import plain_look_ahead as plain
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers_on_second_node
+from tests.trainer.example_loops import INPUTS, TARGETS, flat_weights, make_model
 
 HAS_LIBRARIES = all(importlib.util.find_spec(name) for name in ("accelerate", "lightning", "transformers"))
 pytestmark = [
@@ -92,6 +96,50 @@ def test_an_accelerate_loop_resumes_with_skip_first_batches(job_server, tmp_path
     for node in run_nodes(lambda node: call("resumed_accelerate_loop", node), job_server, tmp_path, join_step=7):
         assert node.rows
         torch.testing.assert_close(node.result, expected)
+
+
+@pytest.mark.parametrize("name", ["hf_trainer", slow("lightning_trainer")])
+def test_two_nodes_look_ahead_as_the_plain_rule_does(name, job_server, tmp_path):
+    def script(node):
+        rows_by_step = {}
+        ahead = set()
+        on_batch = node.on_batch
+
+        def record_batch(job, rows):
+            on_batch(job, rows)
+            if job.driver._num_samples > 0:
+                rows_by_step.setdefault(job.step, []).extend(rows.tolist())
+            if job.step_hooks.in_flight is None:
+                ahead.add((job.step, node.index))
+
+        node.on_batch = record_batch
+        options = {"save_steps": 10} if name == "hf_trainer" else {}  # only the main node knows of that
+        weights, *_ = call(name, node, strategy="ddp:delay=1", **options)
+        del node.on_batch
+        return weights, rows_by_step, ahead
+
+    results = [node.result for node in run_nodes(script, job_server, tmp_path, join_step=2)]
+    steps = []
+    for step in range(16):
+        shares = {index: rows[step] for index, (_, rows, _) in enumerate(results) if step in rows}
+        batch = sum(map(len, shares.values()))
+        assert batch == (12 if step % 4 == 3 else 16)
+        steps.append({index: (len(rows) / batch, rows) for index, rows in shares.items()})
+    ahead = results[0][2] | results[1][2]
+    assert len(steps[13]) == 2 and not {(13, 0), (13, 1)} & ahead
+
+    model = make_model()
+    options = {"loss": lambda model, rows: mse_loss(model(INPUTS[rows]), TARGETS[rows]), "ahead": ahead}
+    if name == "hf_trainer":
+        optimizer = torch.optim.SGD(model.parameters(), 0.2)
+        scheduler = LambdaLR(optimizer, lambda step: 1 - step / 16)
+        options["clip"] = lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+    else:
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+        scheduler = LambdaLR(optimizer, lambda step: 0.7 ** (step // 4))
+    plain.train(model, [optimizer], [scheduler], steps, **options)
+    for weights, _, _ in results:
+        torch.testing.assert_close(weights, flat_weights(model))
 
 
 def test_trainers_with_local_data_count_by_its_size(tmp_path):

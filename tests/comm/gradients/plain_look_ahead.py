@@ -5,7 +5,7 @@ import copy
 import torch
 
 
-def train(model, optimizers, schedulers, steps, *, loss, clip=lambda model: None, pauses=(), after_step=None):
+def train(model, optimizers, schedulers, steps, *, loss, clip=lambda model: None, pauses=(), after_step=None, ahead=()):
     """Return the shared weights after each step.
 
     Args:
@@ -13,6 +13,7 @@ def train(model, optimizers, schedulers, steps, *, loss, clip=lambda model: None
             A worker that had none in the step before takes no provisional step.
         loss: Takes the model and such samples.
         pauses: The indices of the steps that wait for their own mean. The last one always does.
+        ahead: Pairs of a step and a worker that alone has applied the mean in flight before it, as for a checkpoint.
     """
     parameters = list(model.parameters())
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
@@ -41,7 +42,9 @@ def train(model, optimizers, schedulers, steps, *, loss, clip=lambda model: None
         for rank, (_, samples) in workers.items():
             weights = [parameter.detach().clone() for parameter in parameters]
             states = [copy.deepcopy(optimizer.state_dict()) for optimizer in optimizers]
-            if in_flight is not None and rank in in_flight["own"]:
+            if in_flight is not None and (step, rank) in ahead:
+                update(in_flight["mean"], in_flight["rates"])
+            elif in_flight is not None and rank in in_flight["own"]:
                 update(in_flight["own"][rank], in_flight["rates"])
             own[rank] = torch.autograd.grad(loss(model, samples), parameters)
             for parameter, values in zip(parameters, weights, strict=True):
