@@ -217,9 +217,8 @@ def corrupt_weights(factor):
     return fault
 
 
-@pytest.mark.parametrize("strategy", ["ddp", "ddp:delay=1"])
-def test_drift_is_repaired(strategy):
-    loops, events = run_job(strategy, corrupt_weights(1.002), num_nodes=3)
+def test_drift_is_repaired():
+    loops, events = run_job("ddp", corrupt_weights(1.002), num_nodes=3)
     assert events == ["repaired"]
     assert not any(loop.has_failed for loop in loops)
     assert all(torch.equal(loop.model[2].weight, loops[1].model[2].weight) for loop in loops)

@@ -48,6 +48,8 @@ class Plan:
     is_killed: bool = False
     nan_at: int | None = None
     overflows_at: int | None = None
+    skips_at: int | None = None
+    drifts_at: int | None = None
 
 
 class PlannedError(Exception):
@@ -115,6 +117,8 @@ class Node:
 
     def end_step(self, step, hooks):
         self.step = step + 1
+        if step == self.plan.drifts_at:
+            self.model.linear.weight.data *= 1.002
         if hooks.in_flight is None:
             self.pauses.add(step)
         wait_until(lambda: all(node.has_arrived for node in self.job.nodes if node.plan.joins_at <= self.step))
@@ -194,6 +198,8 @@ class LoopNode(Node):
             for _ in job.epochs(2):
                 for (indices,) in loader:
                     step = job.step
+                    if step == self.plan.skips_at:
+                        continue
                     loss, count = self.loss(model, indices, step)
                     job.set_loss_denominator(count)
                     scaler.scale(loss * (math.inf if step == self.plan.overflows_at else 1)).backward()
@@ -207,6 +213,7 @@ class LoopNode(Node):
                     scaler.update()
                     self.scales.append(scaler.get_scale())
                     self.end_step(step, job.step_hooks)
+        self.num_updates = int(optimizers[0].state[model.linear.weight]["step"])
 
     def plain_weights(self, steps, pauses):
         model = shared_job.make_task().build_model(0)
@@ -370,6 +377,39 @@ def test_an_overflow_on_one_node_skips_its_own_step_on_all():
     job.check()
     for node in job.nodes:
         assert node.scales[2:6] == [1024, 1024, 512, 512]
+
+
+@BOTH_LOOPS
+def test_a_node_whose_weights_have_drifted_is_repaired(node_class):
+    job = Job(node_class, [Plan(), Plan(drifts_at=2)], min_nodes=2)
+    assert [event.kind for event in job.record.events if event.kind != "joined"] == ["repaired"]
+    assert job.record.dropped_samples == BATCH // 2
+
+
+def test_a_batch_that_another_node_skips_costs_only_its_shares():
+    job = Job(LoopNode, [Plan(), Plan(skips_at=3)], min_nodes=2)
+    job.check()
+    assert [len(step) for step in job.steps[2:6]] == [2, 1, 1, 2]
+
+
+@pytest.mark.parametrize("skips_at", [None, 3])
+def test_no_node_applies_a_batch_that_the_main_node_skips(skips_at):
+    job = Job(LoopNode, [Plan(skips_at=3), Plan(skips_at=skips_at)], min_nodes=2)
+    assert [event.kind for event in job.record.events] == ["joined", "joined"]
+    assert [node.num_updates for node in job.nodes] == [STEPS - 1] * 2
+
+
+def test_all_nodes_apply_each_mean_with_the_learning_rate_of_the_main_node():
+    class PlateauNode(LoopNode):
+        def end_step(self, step, hooks):
+            if step == 3 and self.ctx.elastic.is_main:
+                hooks.optimizers[0].param_groups[0]["lr"] *= 0.1
+            super().end_step(step, hooks)
+            self.rates = [optimizer.param_groups[0]["lr"] for optimizer in hooks.optimizers]
+
+    job = Job(PlateauNode, [Plan(), Plan()], min_nodes=2)
+    assert [event.kind for event in job.record.events] == ["joined", "joined"]
+    assert job.nodes[1].rates == pytest.approx(job.main.rates)
 
 
 @BOTH_LOOPS

@@ -258,7 +258,7 @@ SCENARIOS = {
     "node_faults_look_ahead": partial(node_faults, method=LOOK_AHEAD),
     "main_faults_look_ahead": partial(main_node_faults, method=LOOK_AHEAD),
     "unequal_look_ahead": partial(unequal_nodes_with_buffers_and_a_moving_average, strategy=LOOK_AHEAD),
-    "attach_look_ahead": partial(kill_and_join, strategy=LOOK_AHEAD, program=elastic_loops.plain, workers=(2, 1, 2)),
+    "attach_look_ahead": partial(kill_and_join, strategy=LOOK_AHEAD, program=elastic_loops.plain),
     "auto": auto_on_a_slow_link,
     "too_few_nodes": the_main_node_saves_if_too_few_are_left,
     "slow_link": a_slow_link_is_no_failure,

@@ -6,12 +6,14 @@ import json
 import os
 import signal
 from collections import Counter
+from unittest import mock
 
 import pytest
 import torch
 from torch.nn.functional import mse_loss
 from torch.optim.lr_scheduler import LambdaLR
 
+from geartrain.attach.step_driver import StepDriver
 from tests.comm.gradients import plain_look_ahead as plain
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers_on_second_node
@@ -101,35 +103,40 @@ def test_an_accelerate_loop_resumes_with_skip_first_batches(job_server, tmp_path
 @pytest.mark.parametrize("name", ["hf_trainer", slow("lightning_trainer")])
 def test_two_nodes_look_ahead_as_the_plain_rule_does(name, job_server, tmp_path):
     def script(node):
-        rows_by_step = {}
+        shares = {}
         ahead = set()
+        assign = StepDriver.assign
         on_batch = node.on_batch
+
+        def record_share(driver, microbatches, num_job_samples):
+            shares[driver.step] = [(part.weight, list(part.samples)) for part in microbatches if part.weight]
+            return assign(driver, microbatches, num_job_samples)
 
         def record_batch(job, rows):
             on_batch(job, rows)
-            if job.driver._num_samples > 0:
-                rows_by_step.setdefault(job.step, []).extend(rows.tolist())
             if job.step_hooks.in_flight is None:
                 ahead.add((job.step, node.index))
 
-        node.on_batch = record_batch
         options = {"save_steps": 10} if name == "hf_trainer" else {}  # only the main node knows of that
-        weights, *_ = call(name, node, strategy="ddp:delay=1", **options)
-        del node.on_batch
-        return weights, rows_by_step, ahead
+        with mock.patch.object(StepDriver, "assign", record_share), mock.patch.object(node, "on_batch", record_batch):
+            weights, *_ = call(name, node, strategy="ddp:delay=1", **options)
+        return weights, shares, ahead
+
+    def loss(model, parts):
+        total = sum(weight * mse_loss(model(INPUTS[rows]), TARGETS[rows]) for weight, rows in parts)
+        return total / sum(weight for weight, _ in parts)
 
     results = [node.result for node in run_nodes(script, job_server, tmp_path, join_step=2)]
     steps = []
     for step in range(16):
-        shares = {index: rows[step] for index, (_, rows, _) in enumerate(results) if step in rows}
-        batch = sum(map(len, shares.values()))
-        assert batch == (12 if step % 4 == 3 else 16)
-        steps.append({index: (len(rows) / batch, rows) for index, rows in shares.items()})
+        parts = {index: shares[step] for index, (_, shares, _) in enumerate(results) if shares.get(step)}
+        steps.append({index: (sum(weight for weight, _ in own), own) for index, own in parts.items()})
+        assert sum(weight for weight, _ in steps[-1].values()) == pytest.approx(1)
     ahead = results[0][2] | results[1][2]
     assert len(steps[13]) == 2 and not {(13, 0), (13, 1)} & ahead
 
     model = make_model()
-    options = {"loss": lambda model, rows: mse_loss(model(INPUTS[rows]), TARGETS[rows]), "ahead": ahead}
+    options = {"loss": loss, "ahead": ahead}
     if name == "hf_trainer":
         optimizer = torch.optim.SGD(model.parameters(), 0.2)
         scheduler = LambdaLR(optimizer, lambda step: 1 - step / 16)
