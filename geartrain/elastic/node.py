@@ -549,7 +549,8 @@ class JobNode(NodeSession):
                     self._loop.skip_update()
                 return False
             if membership.taken_report is not None:
-                is_empty = all(self._workers.share(membership.norms.contribution_norm() is None))
+                contribution, _ = membership.norms.read()
+                is_empty = all(self._workers.share(contribution is None))
                 membership.is_skipped = membership.is_skipped or is_empty
         elif is_abandoned:
             self._close_exchange(exchange)
