@@ -201,9 +201,12 @@ def test_a_node_replays_the_rounds_of_members_that_look_ahead(monkeypatch, scrip
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", ["ddp", "ddp:codec=bf16", "top_k", "powersgd", "sign_sgd"])
-def test_other_exchanges_are_replayed_too(monkeypatch, strategy):
-    first, second, late = run_scripts(monkeypatch, Script, strategy)
+@pytest.mark.parametrize(
+    ("strategy", "num_members"),
+    [("ddp", 1), ("ddp:codec=bf16", 1), ("ddp:codec=int8", 2), ("top_k", 2), ("powersgd", 1), ("sign_sgd", 1)],
+)
+def test_other_exchanges_are_replayed_too(monkeypatch, strategy, num_members):
+    first, second, late = run_scripts(monkeypatch, Script, strategy, num_members=num_members)
     assert torch.equal(first.values, second.values)
     assert (late.pauses, late.snapshots) == (set(), 1)
     assert late.update_bytes <= (ARRIVES - ASKS - 1) * MODEL_BYTES * (1 if strategy == "ddp" else 0.5)

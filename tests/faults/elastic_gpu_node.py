@@ -1,7 +1,7 @@
 """One node of the jobs in `test_elastic_on_gpus.py`: python -m tests.faults.elastic_gpu_node INDEX WORKERS JOBS
 
 It is a launch of its own, whose ranks reach the server over real sockets. Node 0 begins each job alone, and node 1
-always joins the same round, under `local_sgd` by replaying one. Later, one exchange fails and is repeated.
+always joins the same round, by replaying those before it if it can. Later, one exchange fails and is repeated.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from tests.fake_cuda import kernels
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
 
 STEPS = 16
-REQUEST_STEP = 4
+REQUEST_STEP = 2
 JOIN_STEP = 6
 OVERFLOW_STEP = 8
 FAILURE_STEP = 12
@@ -61,6 +61,7 @@ class NodeScript:
         begin_step = JobNode.begin_step
         finish_round = JobNode.finish_round
         commit_final_model = JobNode._commit_final_model
+        load_state = JobNode._load_state
 
         def begin_and_wait(node):
             assignment = begin_step(node)
@@ -75,17 +76,24 @@ class NodeScript:
                 succeeded = False
             return finish_round(node, membership, succeeded)
 
+        def load_and_stay_out(node, state):
+            if node._is_replayable and state["loop"]["step"] < JOIN_STEP:
+                state["can_continue"] = False
+            load_state(node, state)
+
         def record_and_commit(node):
             self._record(node, STEPS)  # that commit would make different replicas equal
             commit_final_model(node)
 
         methods = {"begin_step": begin_and_wait, "finish_round": fail_once, "_commit_final_model": record_and_commit}
-        with mock.patch.multiple(JobNode, **methods):
+        with mock.patch.multiple(JobNode, _load_state=load_and_stay_out, **methods):
             yield
 
     def _before_step(self, node):
         if self.step in (OVERFLOW_STEP, OVERFLOW_STEP + 1):
             self._record(node, self.step)
+        if self.index == 0:
+            wait_until(lambda: all(upload.future.done() for upload in node._uploads._uploads.values()))
         if self.index == 1 or os.environ["RANK"] != "0":
             return
         waiting = partial(node._protocol.waiting_nodes, list(NodeState))

@@ -217,7 +217,8 @@ class OffloadedReducer(Reducer):
             reduction = self.create_reduction(bucket.index, values, request.weight, members, request.applied_weight)
             if residuals:
                 reduction.feedback = ErrorFeedback(spec, self._momentum, residuals)
-            yield StartedBucket(bucket.index, reduction, members, reduction.run(self._parts.exchange)), loaded_bytes
+            phases = reduction.run(self._exchange_among(members))
+            yield StartedBucket(bucket.index, reduction, members, phases), loaded_bytes
 
     def _back_up(self, tensor: Tensor, values: Tensor) -> None:
         """Let `undo_round` restore the current `values` of `tensor`."""

@@ -21,7 +21,9 @@ from geartrain.comm.codecs.error_feedback import ErrorFeedback
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.p2p import wait_all
-from geartrain.comm.exchange.base import Phases, Reduction
+from geartrain.comm.exchange.all_gather import AllGather
+from geartrain.comm.exchange.all_to_all import AllToAll
+from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.model_update import ModelClient
 from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
 from geartrain.comm.exchange.pipeline import BucketPipeline, BucketSteps, PhaseInFlight
@@ -216,7 +218,7 @@ class Reducer:
             return
 
         reduction = self.create_reduction(index, flat, weight, members, applied_weight)
-        bucket = StartedBucket(index, reduction, members, reduction.run(self._parts.exchange))
+        bucket = StartedBucket(index, reduction, members, reduction.run(self._exchange_among(members)))
         if members.second_group is not None:
             self._start_in_pipeline(self._pipelined_steps(bucket))
             return
@@ -231,6 +233,12 @@ class Reducer:
         """Return whether there is nobody to send to. A single member still needs a server that holds the model."""
         needs_server = self._model_client is not None and self._model_client.is_member
         return members.group.size() == 1 and not needs_server and members.results is None
+
+    def _exchange_among(self, members: Members) -> Exchange:
+        """A lone member has no sum to encode, so it rounds its values only once."""
+        if members.group.size() == 1 and isinstance(self._parts.exchange, AllToAll):
+            return AllGather()
+        return self._parts.exchange
 
     def _open_round(self) -> None:
         if not self._is_round_open:
