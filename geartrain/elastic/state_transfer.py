@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from geartrain.checkpoint.staging import stage_state
+from geartrain.common.devices import is_single_threaded
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 from geartrain.core.model.checksum import tensor_checksum
@@ -112,7 +113,7 @@ def pack_state(
         if checksum not in packed.tensors:
             if id(value) in owned_ids:
                 packed.copied.add(checksum)
-            elif copy or tensor.is_mps:  # only the training thread may use Apple's GPU
+            elif copy or is_single_threaded(tensor.device):
                 tensor = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
                 packed.copied.add(checksum)
             packed.tensors[checksum] = tensor
