@@ -301,6 +301,11 @@ class HookDispatcher:
         return self._grads_synced and self._backward_count == 0
 
     @property
+    def num_unsynced_passes(self) -> int:
+        """The backward passes since the gradients were last synchronized."""
+        return self._backward_count
+
+    @property
     def has_unsynced_gradients(self) -> bool:
         """Whether the loop has run some of a step's backward passes, but not the last."""
         return self._backward_count > 0

@@ -140,7 +140,7 @@ class StepDriver:
         self.has_ended = False
         self.total_local_samples = 0
         self.rows: list[int] | None = None
-        self._microbatch_size = 0
+        self._microbatch_sizes: list[int] = []
         self._replica_size = replica_size
         self._completed_steps = 0
         self._share: BatchShare | None = None  # while a step is open
@@ -215,8 +215,9 @@ class StepDriver:
         return LossGuard(self._model, self.dispatcher.strategy_loop.num_microbatches)
 
     def _check_loss(self, loss: Tensor) -> None:
-        if self._share is not None and self._microbatch_size > 0:
-            self.loss_guard.observe(loss, self._microbatch_size, self.plan)
+        if self._share is not None and self._microbatch_sizes:
+            index = self.dispatcher.num_unsynced_passes % len(self._microbatch_sizes)
+            self.loss_guard.observe(loss, self._microbatch_sizes[index], self.plan)
 
     def _check_loss_reduction(self, reduction: str | None) -> None:
         if reduction not in (None, "mean", "sum"):
@@ -370,7 +371,7 @@ class StepDriver:
         weights = [microbatch.weight for microbatch in microbatches]
         self._num_samples = sum(microbatch.num_counted for microbatch in microbatches)
         self._num_job_samples = num_job_samples
-        self._microbatch_size = len(microbatches[0].samples)
+        self._microbatch_sizes = [len(microbatch.samples) for microbatch in microbatches]
         self.dispatcher.assigned_weight = sum(weights) * self._replica_size
         if len(set(weights)) == 1:
             return [1.0] * len(weights)

@@ -57,6 +57,8 @@ def hf_trainer(node, kind="rows", strategy="ddp", resume=None, **arguments):
         arguments["max_steps"] = 16
     if kind == "best":  # the evaluation gets worse, so the best checkpoint is from before the second node joined
         arguments.update(eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True)
+    if kind == "early stop":  # the evaluation gets worse, so it stops in the middle of an epoch, after six steps
+        arguments.update(eval_strategy="steps", eval_steps=3, metric_for_best_model="loss")
     batch_size, accumulation = batch_and_accumulation(None if kind == "coupled" else node)
     args = transformers.TrainingArguments(
         output_dir="output",
@@ -73,7 +75,9 @@ def hf_trainer(node, kind="rows", strategy="ddp", resume=None, **arguments):
         **arguments,
     )
     options = {"model": model, "args": args, "train_dataset": rows}
-    if kind == "best":
+    if kind == "early stop":
+        options["callbacks"] = [transformers.EarlyStoppingCallback(1)]
+    if kind in ("best", "early stop"):
         options["eval_dataset"] = [{**row, "labels": -5 * row["labels"]} for row in rows]
 
     def on_forward(module, _, inputs):

@@ -5,6 +5,7 @@ import importlib.util
 import json
 import os
 import signal
+import warnings
 from collections import Counter
 from unittest import mock
 
@@ -13,6 +14,7 @@ import torch
 from torch.nn.functional import mse_loss
 from torch.optim.lr_scheduler import LambdaLR
 
+import geartrain as gt
 from geartrain.attach.step_driver import StepDriver
 from tests.comm.gradients import plain_look_ahead as plain
 from tests.job_server import start_server
@@ -147,6 +149,19 @@ def test_two_nodes_look_ahead_as_the_plain_rule_does(name, job_server, tmp_path)
     plain.train(model, [optimizer], [scheduler], steps, **options)
     for weights, _, _ in results:
         torch.testing.assert_close(weights, flat_weights(model))
+
+
+def test_an_early_stop_within_an_epoch_keeps_the_local_steps_of_all_nodes(tmp_path):
+    def script(node):
+        with warnings.catch_warnings(record=True) as caught:
+            result = call("hf_trainer", node, kind="early stop", strategy="local_sgd:period=4")
+        assert not [each for each in caught if "varying number" in str(each.message)]  # micro-batches of 3, 3 and 2
+        return result, gt.init().elastic.record.samples
+
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        main, other = run_nodes(script, server, tmp_path, join_step=None)
+    assert main.result[0][1] == 6 and main.result[1] == len(main.rows + other.rows) == 92
+    torch.testing.assert_close(main.result, other.result)
 
 
 def test_trainers_with_local_data_count_by_its_size(tmp_path):
