@@ -133,6 +133,17 @@ BENCHMARKS = (
     ),
     Benchmark("memory", "accuracy.memory:peak_memory", 3, "predicted against measured tensor memory"),
     Benchmark("speed-memory", "speed.memory:growth", 15, "a worker's memory over 20,000 steps"),
+    Benchmark(
+        "unequal-gpus",
+        "speed.unequal_gpus:speedups",
+        1.5,
+        "two fake GPUs at 3:1 against the fast one",
+        timed=True,
+        needs="nats-server",
+    ),
+    Benchmark(
+        "host-memory", "speed.host_memory:bytes_per_parameter", 5, "an elastic node's extra memory", needs="nats-server"
+    ),
     Benchmark("speed-commands", "speed.commands:command_times", 2, "list and predict against importing PyTorch"),
     Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions and large simulations"),
     Benchmark(

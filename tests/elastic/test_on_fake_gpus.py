@@ -1,10 +1,13 @@
 """Elastic jobs on GPUs that work through a queue: shares, waits of the host, and the threads that use the device."""
 
+import time
+
 import pytest
 
 import geartrain as gt
 from geartrain.common import devices
 from geartrain.common.errors import ConfigurationError
+from geartrain.elastic import replay
 from tests.elastic import gpu_loops
 from tests.elastic.gpu_loops import BATCH, LOOPS
 from tests.fake_cuda import activity, streams
@@ -69,6 +72,33 @@ def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, t
 
 def imitate_apple_gpu():
     devices.SINGLE_THREAD_DEVICE_TYPES.add("cuda")
+
+
+@pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD, "diloco:period=4,codec=int8,delay=2"])
+def test_only_the_training_thread_uses_an_apple_gpu(strategy, tmp_path):
+    """The main node saves checkpoints, and sends its state to a node that joins late."""
+    has_begun = tmp_path / "begun"
+
+    def node(index):
+        imitate_apple_gpu()
+        replay.MIN_REPLAY_BYTES = 0
+        sizes = []
+
+        def on_forward(size):
+            sizes.append(size)
+            if index == 0 and len(sizes) > 2 and min(sizes) == BATCH:  # it is still alone
+                has_begun.touch()
+                time.sleep(0.02 * len(sizes))
+
+        while index > 0 and not has_begun.exists():
+            time.sleep(0.02)
+        with activity.recording() as recorded:
+            gpu_loops.task_loop(strategy, LONG_STEPS, on_forward, checkpoint_every=15)
+        return recorded.threads, len(sizes)
+
+    (main_threads, _), (other_threads, num_steps) = run_job(tmp_path, node, min_nodes=1)
+    assert main_threads == other_threads == {"MainThread"}
+    assert 2 < num_steps < LONG_STEPS
 
 
 def test_a_strategy_cannot_compute_in_a_thread_on_an_apple_gpu():

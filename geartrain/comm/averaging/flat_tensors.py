@@ -133,6 +133,12 @@ class FlatTensors:
         """The shapes of the parameters in each buffer."""
         return [tuple(tuple(p.shape) for p in flat_group.parameters) for flat_group in self._groups]
 
+    def share_memory_with(self, larger: FlatTensors) -> None:
+        """Use the buffers of `larger` instead of these, where they fit. Earlier `param_views` keep the old memory."""
+        for index, (own, other) in enumerate(zip(self._groups, larger.flats, strict=False)):
+            if (own.flat.dtype, own.flat.device) == (other.dtype, other.device) and len(own.flat) <= len(other):
+                self._groups[index] = _FlatParameterGroup(own.parameters, other[: len(own.flat)])
+
     @torch.no_grad()
     def pack_parameters(self) -> None:
         """Copy the parameters into the flat buffers."""

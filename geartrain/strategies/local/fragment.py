@@ -81,6 +81,13 @@ class Fragment:
             self._outer_gradients = [gradient for _, gradient in self.buffer.param_views()]
         self.optimizer = self._create_optimizer(list(self._outer_tensors))
 
+    def share_round_memory(self, larger: Fragment) -> None:
+        """Use the `buffer` and `snapshot` of another fragment, whose rounds are never open together with these."""
+        self.buffer.share_memory_with(larger.buffer)
+        if self.snapshot is not None and larger.snapshot is not None:
+            self.snapshot.share_memory_with(larger.snapshot)
+        self._renew_optimizer()
+
     @property
     def messages(self) -> FlatTensors:
         """The tensors that `pack_changes` fills, and that the exchange replaces with their mean."""

@@ -279,10 +279,10 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     def min_host_bytes(self, parameters: Sequence[nn.Parameter], device_type: str) -> int:
         if device_type == "cuda" and self.bucket_numel(parameters) is None:
             return 0
-        copies = 2 + self.keeps_snapshot + self.exchange_options.exchange_parts.error_feedback
+        copies = 1 + (1 + self.keeps_snapshot) / self.fragments + self.exchange_options.exchange_parts.error_feedback
         if self.outer_momentum and self.exchange != "server":
             copies += 1
-        return copies * sum(parameter.numel() * max(4, parameter.element_size()) for parameter in parameters)
+        return int(copies * sum(parameter.numel() * max(4, parameter.element_size()) for parameter in parameters))
 
     def create_fragments(self, parameters: Sequence[nn.Parameter]) -> dict[int, Fragment]:
         """Return the fragments, by the step of each period after which their round starts."""
@@ -521,7 +521,12 @@ class LocalSGDHooks(StepHooks):
         self._rounds = RoundRunner(ctx, self._membership, self._contribution, equal_weights=strategy.weights == "equal")
 
     def _create_fragments(self) -> dict[int, Fragment]:
-        return self._strategy.create_fragments(self._parameters)
+        fragments = self._strategy.create_fragments(self._parameters)
+        if self._ctx.elastic is not None and len(fragments) > 1:  # makes room for the copies that undo a round
+            largest = max(fragments.values(), key=lambda fragment: sum(len(flat) for flat in fragment.buffer.flats))
+            for fragment in fragments.values():
+                fragment.share_round_memory(largest)
+        return fragments
 
     def _create_channel(self, messages: dict[int, FlatTensors]) -> FlatChannel:
         """Return the channel of the changes."""

@@ -43,8 +43,8 @@ def limit_cgroup(monkeypatch):
         ("ddp", torch.optim.AdamW, "cpu", 1, 16),
         ("ddp", torch.optim.SGD, "mps", 1, 8),
         ("auto", torch.optim.AdamW, "cpu", 2, 32),
-        (STREAM, torch.optim.AdamW, "cpu", 1, 32),
-        (STREAM, torch.optim.AdamW, "cuda", 2, 32),
+        (STREAM, torch.optim.AdamW, "cpu", 1, 26),
+        (STREAM, torch.optim.AdamW, "cuda", 2, 20),
         ("ddp", torch.optim.AdamW, "cuda", 2, 8),  # only the final model
     ],
 )
