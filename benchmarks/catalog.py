@@ -41,11 +41,11 @@ BENCHMARKS = (
     Benchmark("techniques", "convergence.techniques:added_techniques", 15, "DiLoCo with one technique after another"),
     Benchmark("search", "convergence.choosing:search_against_all", 45, "the search against 60 trained candidates"),
     Benchmark(
-        "auto",
-        "convergence.auto_quality:time_to_final_quality",
-        120,
-        "`auto` against one machine and its predecessor",
-        needs="--input CHECKOUT (see auto_quality.py), and BERT-tiny from Hugging Face",
+        "look-ahead",
+        "convergence.look_ahead:steps_to_final_loss",
+        30,
+        "the steps that four-bit look-ahead needs",
+        needs="BERT-tiny and Pythia-14M from Hugging Face, and python3.11-doc",
     ),
     Benchmark(
         "item-encoder",
