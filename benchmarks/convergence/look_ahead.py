@@ -1,9 +1,10 @@
 """The steps that four-bit gradients need to reach exact training's final loss, on the jobs of `look_ahead_jobs.py`.
 
 Every run is a whole schedule, with its own warm-up and decay. A run's excess loss is its final held-out loss less that
-of exact training with the same seed, and so with the same initial weights and batches. Exact runs with shorter schedules
-convert the excess into a step factor: 1.25 means that the run needed 1.25 times the steps of the exact schedule that ends
-at the same loss. So no run has to cross a threshold. One that ends above the shortest schedule, or diverges, is "over 2".
+of exact training with the same seed, and so with the same initial weights and batches. Exact runs with shorter
+schedules convert the excess into a step factor: 1.25 means that the run needed 1.25 times the steps of the exact
+schedule that ends at the same loss. So no run has to cross a threshold. One that ends above the shortest schedule, or
+diverges, is "over 2".
 
 Runs are saved in build/look-ahead, so that an interrupted benchmark continues. Delete that folder after a change.
 """

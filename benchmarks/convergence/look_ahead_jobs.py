@@ -1,7 +1,7 @@
 """The five jobs on which look-ahead is judged. They were fixed before any of them was trained, and must not change.
 
 They are small, since each is trained about thirty times. None has dropout, so that runs with one seed stay paired.
-The pretrained models keep only the tokens that are frequent in their job, because the others would take most of the time.
+The pretrained models keep only the tokens that are frequent in their job; the others would take most of the time.
 """
 
 from __future__ import annotations
