@@ -23,18 +23,16 @@ from benchmarks.common.results import Header, Outputs
 from geartrain.trainer.train import train
 
 STRATEGIES = (
-    "auto",
-    "ddp",
+    "ddp",  # the first three are the exchanges of `auto`
     "ddp:codec=int4",
     "ddp:codec=int4,delay=1",
     "local_sgd:period=4",
-    "diloco:period=4",
     "local_sgd:period=4,fragments=4,split_tensors=true,delay=1,codec=int2",
     "local_sgd:period=4,delay=1,codec=int2",
 )
 SIZES = (5_000_000, 30_000_000)
-STEPS = 8
-SAVE_STEP = 6
+STEPS = 6
+SAVE_STEP = 5
 BATCH = 8
 LAYERS = 48
 WIDTH = 256

@@ -11,13 +11,15 @@ import time
 import warnings
 from functools import partial
 
+import torch
+
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from tests.elastic import gpu_loops
 from tests.fake_cuda.processes import run_nodes_with_fake_gpus, with_fake_gpu
 
 SECONDS_PER_BATCH = (0.8, 2.4)
-STEPS = 14
+STEPS = 22
 TIMED_STEPS = 6
 TARGET = 1.2
 
@@ -31,6 +33,8 @@ def time_steps(loop: str, strategy: str | None, steps: int, index: int = 0) -> t
     sizes = []
 
     def on_forward(size: int) -> None:
+        if strategy is None:  # a plain loop may launch all its steps at once
+            torch.cuda.synchronize()
         times.append(time.monotonic())
         sizes.append(size)
 

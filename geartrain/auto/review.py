@@ -203,7 +203,8 @@ class JobReview:
             return None
 
         # A slow node delays the steps until it has a smaller share, which says nothing about its use.
-        is_balanced = record.next_shares_step is None and record.imbalanced_since is None
+        has_new_shares = self._rounds[-1].step.shares != {member.id: len(member.share) for member in record.members}
+        is_balanced = record.next_shares_step is None and record.imbalanced_since is None and not has_new_shares
         if is_balanced and len(links) == _MEASURED_ROUNDS and all(each.is_steady for each in self._rounds):
             step = median_low(each.interval for each in self._rounds)
             # A busy machine also delays rounds, and must not be mistaken for a reason to give up exact gradients.

@@ -105,6 +105,11 @@ def test_the_table(link, exchange, nodes, step, gradient_bytes):
     assert exchange is None or set(job.exchanges[30:]) == {exchange}
 
 
+@pytest.mark.parametrize("slowdown", [2.5, 2.9, 3.5])
+def test_a_slow_node_is_not_judged_by_the_steps_before_its_share_has_shrunk(slowdown):
+    assert set(Job([Node(slowdown=slowdown)], SMALL).run(60).sizes) == {2}
+
+
 def test_a_failed_trial_of_exact_gradients_is_short():
     assert Job([Node(link=0.3)]).run(300).exchanges.count(EXACT) == 2
 

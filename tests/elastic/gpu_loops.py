@@ -60,8 +60,6 @@ def own_loop(strategy, steps, on_forward, width=WIDTH):
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
-        if not job:
-            loss.item()  # or the launches would run ahead of the GPU until the end
     if job:
         job.finish()
 
