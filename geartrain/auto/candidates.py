@@ -28,7 +28,6 @@ from geartrain.simulator.prediction.prediction import Prediction
 from geartrain.simulator.workload.spec import Layer
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.strategies.model_parallel.parallel import Parallel
 
 _NUM_SMALL_BUCKETS = 8
 _DELAYS_PER_ROUND = 3  # the two phases of an exchange, and a margin
@@ -131,8 +130,8 @@ class CandidateSearch:
     @cached_property
     def replicated(self) -> AutoCandidate | None:
         """The fastest exact candidate in which each node holds a whole replica, or None if none fits."""
-        if self._job.fixed_layout is not None:  # it is already running, whatever its predicted memory
-            return self._candidate(self._layout_of(self._job.fixed_layout), DDP())
+        if self._job.has_fixed_layout:  # it is already running, whatever its predicted memory
+            return self._candidate(self.plain_layout, DDP())
         return self._fit(self.plain_layout, DDP())
 
     def split(self, time_to_beat: float = math.inf) -> AutoCandidate | None:
@@ -204,7 +203,7 @@ class CandidateSearch:
     def _with_state_on_device(self, candidate: AutoCandidate) -> AutoCandidate | None:
         """Return `candidate` without the copies to host memory, if it has any and the device has room."""
         # A node that joins an elastic job later may have less memory.
-        if self._job.is_elastic or not any(candidate.prediction.peak_memory.host.values()):
+        if self._job.needs_replica_per_node or not any(candidate.prediction.peak_memory.host.values()):
             return None
         resident = self._candidate(candidate.layout, replace_options(candidate.exchange, offload_state=False))
         if resident is None or not resident.has_spare_memory:
@@ -226,8 +225,6 @@ class CandidateSearch:
                 exchange.check_task(job.task, layout.dp_replicate)
         except ConfigurationError:
             return None
-        if job.is_elastic and not exchange.supports_elastic:
-            return None
         prediction = self._predictor(strategy, layout.ranks, layout.batch)
         if prediction is None:
             return None
@@ -240,7 +237,7 @@ class CandidateSearch:
         candidate = self._candidate(first_guess, exchange)
         if candidate is None or candidate.has_spare_memory:
             return candidate
-        if self._job.fixed_layout is not None:
+        if self._job.has_fixed_layout:
             return candidate if candidate.prediction.fits else None
 
         whole = self._search(replace(_REPLICATED_LAYOUTS, largest_share=self.largest_share), exchange)
@@ -304,24 +301,9 @@ class CandidateSearch:
             return replace_options(
                 exchange, num_microbatches=layout.num_microbatches, activation_checkpoint=layout.activation_checkpoint
             )
-        if exchange == DDP() and not self._job.needs_replica_per_node and self._job.fixed_layout is None:
+        if exchange == DDP() and not self._job.needs_replica_per_node:
             return layout.to_preset_strategy()
         return replace(layout.to_parallel_strategy(), dp_shard=layout.dp_shard, replicate=exchange)
-
-    def _layout_of(self, strategy: Strategy) -> CandidateLayout:
-        """Return the layout of a running strategy on these workers."""
-        count = strategy.num_microbatches or 1
-        if self._job.is_elastic:  # there, the option counts the micro-batches of a node that trains alone
-            count = math.ceil(count * min(self._node_sizes) * self.largest_share / self._job.batch)
-        count = min(count, self.largest_share)
-        layout = replace(
-            self.plain_layout, num_microbatches=count, activation_checkpoint=strategy.activation_checkpoint
-        )
-        if not isinstance(strategy, Parallel):
-            return layout
-        count = min(count, *local_batch_sizes(self.placement, self._job.batch))  # shards run in lockstep
-        layout = replace(layout, dp_shard=strategy.dp_shard, num_microbatches=count)
-        return layout if strategy.reshard_after_forward else replace(layout, sharding="zero3_no_reshard")
 
     def _with_sparse_traffic(self, prediction: Prediction) -> Prediction:
         """Correct the step time of sparse tables. Cost models count all rows, but a step handles only those it uses."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -16,7 +15,6 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_time
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.strategy import Strategy
-from geartrain.core.strategy_parser import replace_options
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.terms import local_batch_sizes
 from geartrain.simulator.prediction.prediction import format_likely_memory_use
@@ -123,7 +121,7 @@ def choose(job: AutoJob) -> Choice:
         speeds = _speeds_of_all_nodes(job, placement)
         sizes = local_batch_sizes(placement, job.batch, best.strategy.data_shard)
         reasons["Batch"] = f"{list_values([str(size) for size in sizes])} samples"
-        if best.layout.num_microbatches > 1 and job.fixed_layout is None:
+        if best.layout.num_microbatches > 1:
             reasons["Batch"] += f", in micro-batches of at most {math.ceil(max(sizes) / best.layout.num_microbatches)}"
     if best.method is not None:
         reasons["Paper"] = _describe_method(best.method, best.strategy)
@@ -137,7 +135,7 @@ def choose(job: AutoJob) -> Choice:
     if search.plain.verdict == "fits" and spec != search.plain.spec and job.placement.num_workers > 1:
         headline += f", against {format_time(search.plain.step_time)} for ddp on all workers"
     return Choice(
-        strategy=_strategy_to_run(job, best, search),
+        strategy=_strategy_to_run(job, best),
         headline=headline,
         reasons=reasons,
         speeds=speeds,
@@ -150,8 +148,7 @@ def choose(job: AutoJob) -> Choice:
 
 def choose_by_memory(job: AutoJob, reason: str) -> Choice:
     """Return an exact strategy for all workers that fits in memory, for a job whose speeds were not measured."""
-    search = AutoSearch(job)
-    strategy = _strategy_to_run(job, search.simplest(), search)
+    strategy = _strategy_to_run(job, AutoSearch(job).simplest())
     reasons = {"Quality": _EXACT}
     if job.placement.num_nodes > 1:
         reasons = {"Baseline": "not compared with a single machine", **reasons}
@@ -174,21 +171,10 @@ def single_as_ddp(strategy: Strategy) -> Strategy:
     return DDP(num_microbatches=strategy.num_microbatches, activation_checkpoint=strategy.activation_checkpoint)
 
 
-def _strategy_to_run(job: AutoJob, candidate: AutoCandidate, search: AutoSearch) -> Strategy:
+def _strategy_to_run(job: AutoJob, candidate: AutoCandidate) -> Strategy:
     """Return the candidate's strategy in the form that also suits other numbers of workers."""
     strategy = candidate.prediction.spec.with_explicit_stages().strategy
-    if job.is_elastic or job.fixed_layout is not None:
-        strategy = single_as_ddp(strategy)
-    if job.fixed_layout is not None:
-        return replace_options(strategy, num_microbatches=job.fixed_layout.num_microbatches)
-    if not job.is_elastic or search.fits_whole_batch_on_each_node() or not job.can_use_microbatches:
-        return strategy
-    # An elastic node divides the whole batch by this count, and keeps that micro-batch size whatever its share is.
-    node_sizes = Counter(job.placement.nodes).values()
-    largest_share = max(local_batch_sizes(candidate.prediction.spec.placement(), job.batch))
-    size = math.ceil(largest_share / candidate.layout.num_microbatches)
-    count = math.ceil(job.batch / min(node_sizes) / size)
-    return replace_options(strategy, num_microbatches=min(count, job.batch // max(node_sizes)))
+    return single_as_ddp(strategy) if job.needs_replica_per_node or job.has_fixed_layout else strategy
 
 
 def _speeds_of_all_nodes(job: AutoJob, chosen: Placement) -> tuple[float, ...]:

@@ -14,7 +14,6 @@ from geartrain.common.units import format_time
 from geartrain.core.sync.exchange_timer import StepSplit
 from geartrain.core.task.definition import Task
 from geartrain.simulator.compute.models import Roofline
-from geartrain.strategies.data_parallel.ddp import DDP
 
 _AMPLE_MEMORY = 2**50
 
@@ -49,7 +48,7 @@ def describe_gain(
         compute_model=compute_model,
         task=task,
         steps=steps,
-        fixed_layout=DDP(),
+        has_fixed_layout=True,
         keeps_all_nodes=True,
     )
     with untimed():

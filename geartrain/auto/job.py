@@ -10,7 +10,6 @@ from torch import nn
 from geartrain.auto.limits import can_look_ahead
 from geartrain.common.compute_accounting import untimed
 from geartrain.core.framework import FrameworkSpec
-from geartrain.core.strategy import Strategy
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import Task, data_sources, has_clients
 from geartrain.core.task.dry_run import has_batch_norm, is_builtin
@@ -48,8 +47,7 @@ class AutoJob:
         task: None in a prediction and in a user's loop.
         steps: The length of the run, or None if it is not known.
         exact: Whether the weights must be those of `ddp`.
-        is_elastic: Whether an elastic job is being predicted. Each node must then hold a whole replica.
-        fixed_layout: A data-parallel strategy whose sharding, micro-batches and checkpointing must be kept.
+        has_fixed_layout: Whether each worker keeps its whole model and its micro-batches, as in a user's loop.
         keeps_all_nodes: Whether every worker must train.
         allows_look_ahead: False if a job without a `task` has its own data on each node, or a loop that rules it out.
         allows_splitting: Whether the model may be sharded or pipelined.
@@ -65,8 +63,7 @@ class AutoJob:
     task: Task | None = None
     steps: int | None = None
     exact: bool = False
-    is_elastic: bool = False
-    fixed_layout: Strategy | None = None
+    has_fixed_layout: bool = False
     keeps_all_nodes: bool = False
     allows_look_ahead: bool = True
     allows_splitting: bool = True
@@ -79,8 +76,8 @@ class AutoJob:
 
     @property
     def needs_replica_per_node(self) -> bool:
-        """Whether the job is elastic, or simulates an elastic job."""
-        return self.is_elastic or self.placement.cluster.server_link is not None
+        """Whether the cluster describes an elastic job."""
+        return self.placement.cluster.server_link is not None
 
     @property
     def has_clients(self) -> bool:
@@ -94,14 +91,14 @@ class AutoJob:
     @property
     def can_split_weights(self) -> bool:
         """Whether workers may hold different parts of the model, given a strategy that handles its gradients."""
-        if self.fixed_layout is not None or not self.allows_splitting or self.workload.recipe.tuning == "qlora":
+        if self.has_fixed_layout or not self.allows_splitting or self.workload.recipe.tuning == "qlora":
             return False
         return self.task is None or not self.task.quantized
 
     @property
     def can_use_methods(self) -> bool:
         """Whether the job's workers stay the same, and its layout is free."""
-        if not self.allows_methods or self.fixed_layout is not None or self.needs_replica_per_node:
+        if not self.allows_methods or self.has_fixed_layout or self.needs_replica_per_node:
             return False
         return not self.has_clients and not self.placement.cluster.events
 
@@ -154,7 +151,7 @@ class AutoJob:
             return True
         if self.has_clients:  # a share would also change a client's weight
             return False
-        if has_stream_per_process(self.task) and not self.is_elastic:  # a larger share would read its samples twice
+        if has_stream_per_process(self.task):  # a larger share would read its samples twice
             return False
         default = Batches.set_local_batch_sizes
         if getattr(type(self._batches), "set_local_batch_sizes", default) is default:
@@ -171,7 +168,7 @@ class AutoJob:
         if has_local_data(self.task):
             return True
         source = data_sources(self.task).get("train_data")
-        if source is None or not source.is_stream or self.is_elastic:  # each elastic node reads the whole stream
+        if source is None or not source.is_stream:
             return False
         return isinstance(self._batches, ShardedBatches) and self._batches.is_sharded_stream
 

@@ -130,7 +130,7 @@ class FixedLoopHooks(SwitchingHooks):
             compute_model=compute_model,
             steps=self._remaining_steps,
             exact=self._exact,
-            fixed_layout=rule.EXACT,
+            has_fixed_layout=True,
             keeps_all_nodes=True,
             allows_look_ahead=self.allows_look_ahead and self._has_shared_order,
         )

@@ -19,6 +19,7 @@ from geartrain.auto.local_steps import suggest_local_steps
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_time
 from geartrain.core.strategy import Strategy
+from geartrain.elastic.standby import STANDBY_PER_PAUSE
 
 logger = logging.getLogger(__name__)
 
@@ -239,9 +240,7 @@ class JobReview:
         is_link_cheap = timing.compute + timing.link <= rule.TOLERANCE * timing.compute
         reason = f"the link takes {format_time(timing.link)} in a step of {format_time(timing.step)}"
         if exchange == rule.EXACT:
-            # A job of unknown length is expected to take as many steps again.
-            remaining_steps = (record.spec.steps or 2 * record.step) - record.step
-            if is_link_cheap or remaining_steps * timing.link < _MIN_SAVED_SECONDS:
+            if is_link_cheap or _remaining_steps(record) * timing.link < _MIN_SAVED_SECONDS:
                 return Decision()
             tried = self._timings.get(four_bits)
             if tried is not None and not _estimate(record, four_bits, tried).beats(timing.step):
@@ -267,24 +266,34 @@ class JobReview:
         fewer[frozenset([record.main_id])] = self._seconds_alone(record)
         best = min(fewer, key=fewer.__getitem__)
         self._hint(record, exchange, timing, min(seconds, fewer[best]))
-        # A few slow steps do not outweigh the gain of those before them.
-        recent_seconds = seconds * fmean(self._recent_steps) / timing.step
-        if min(seconds, recent_seconds) <= fewer[best] or not _can_take_batch(record, best):
+        exact_round = timing.link if exchange == rule.EXACT else _EXACT_BYTES_RATIO * timing.link
+        download = _GRADIENTS_PER_DOWNLOAD * exact_round
+        others = [member for member in record.members if member.id not in best]
+        if not _can_take_batch(record, best):
             return Decision(recalled=recalled)
 
-        others = [member for member in record.members if member.id not in best]
-        logger.warning(
-            "A step takes %s with %s, against about %s without, so the job continues without for now",
-            format_time(timing.step),
-            ", ".join(member.name for member in others),
-            format_time(fewer[best]),
-        )
+        # A few slow steps do not outweigh the gain of those before them.
+        recent_seconds = seconds * fmean(self._recent_steps) / timing.step
+        if min(seconds, recent_seconds) > fewer[best]:
+            reason = f"against about {format_time(fewer[best])} without, so the job continues without for now"
+        elif best not in self._seconds_by_members and self._should_try_alone(record, timing, download):
+            reason = "of which much is waiting, so the job times a few steps without"
+        else:
+            return Decision(recalled=recalled)
+        names = ", ".join(member.name for member in others)
+        logger.warning("A step takes %s with %s, %s", format_time(timing.step), names, reason)
         standby = tuple(member.id for member in others)
         self._last_standby = (standby, seconds)
         last_steps = [timing.step] * _STEPS_TO_LEAVE
         lost = sum(max(0.0, step - fewer[best]) for step in [*self._recent_steps, *last_steps])
-        exact_round = timing.link if exchange == rule.EXACT else _EXACT_BYTES_RATIO * timing.link
-        return Decision(standby=standby, trial_seconds=lost + _GRADIENTS_PER_DOWNLOAD * exact_round)
+        return Decision(standby=standby, trial_seconds=lost + download)
+
+    def _should_try_alone(self, record: JobRecord, timing: _Timing, download: float) -> bool:
+        """A GPU may need no longer for the whole batch than for its share, which only a trial shows."""
+        if len(self._recent_steps) < _RECENT_STEPS or median_low(self._recent_steps) <= rule.MIN_GAIN * timing.compute:
+            return False
+        trial = (_MEASURED_ROUNDS + _STEPS_TO_LEAVE) * self._seconds_alone(record) + download
+        return _remaining_steps(record) * timing.step >= STANDBY_PER_PAUSE * trial
 
     def _remember(self, seconds: float) -> tuple[str, ...]:
         """Note the time of the current members. Return any nodes whose standby has turned out to be a mistake."""
@@ -329,6 +338,11 @@ def _four_bit_exchange(record: JobRecord, limits: Limits) -> Strategy:
     if limits.allows_look_ahead and has_room and _shares_one_dataset(record):
         return rule.LOOK_AHEAD
     return rule.BLOCKING
+
+
+def _remaining_steps(record: JobRecord) -> int:
+    """A job of unknown length is expected to take as many steps again."""
+    return record.step if record.spec.steps is None else record.spec.steps - record.step
 
 
 def _shares_one_dataset(record: JobRecord) -> bool:

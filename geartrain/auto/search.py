@@ -66,11 +66,6 @@ class AutoSearch:
             raise self._memory_error()
         return candidate
 
-    def fits_whole_batch_on_each_node(self) -> bool:
-        """Return whether every node could train alone without saving memory."""
-        machines = self._subsets.single_machines()
-        return all(self._searches_on(ranks)[0].plain.verdict == "fits" for ranks in machines)
-
     @cached_property
     def _worker_sets(self) -> list[Ranks]:
         """The sets of workers that may train, besides a single machine."""

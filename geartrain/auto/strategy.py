@@ -112,7 +112,6 @@ class Auto(CostBasedChoice, Strategy):
             framework=spec.framework,
             steps=spec.steps,
             exact=self.exact,
-            is_elastic=spec.cluster.server_link is not None,
         )
         choice = choose(job)
         assert choice.spec is not None and choice.forecast is not None

@@ -62,7 +62,7 @@ class NodeSubsets:
         for node in self._nodes:
             fastest_by_kind.setdefault((node.memory, len(node.ranks)), node.ranks)
         whole_nodes = list(fastest_by_kind.values())
-        if self._job.is_elastic:  # a node stands by as a whole
+        if self._job.needs_replica_per_node:  # a node stands by as a whole
             return whole_nodes
         return whole_nodes + [ranks[:1] for ranks in whole_nodes if len(ranks) > 1]
 

@@ -10,6 +10,7 @@ from benchmarks.common.tasks import CORE, cpu_cluster
 from geartrain.auto.job import AutoJob
 from geartrain.simulator.cluster import Device
 from geartrain.simulator.cluster.placement import Placement
+from geartrain.simulator.cluster.spec import LinkSpec
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.models.tracing.tracer import task_workload
 
@@ -22,6 +23,12 @@ def with_device(cluster, **fields):
     (group,) = cluster.nodes
     group = group.model_copy(update={"device": Device(**{**CORE, **fields})})
     return cluster.model_copy(update={"nodes": (group,)})
+
+
+def with_server(cluster):
+    """Return the cluster of an elastic job."""
+    topology = cluster.topology.model_copy(update={"server": LinkSpec(bandwidth=1e12, latency=0.0)})
+    return cluster.model_copy(update={"topology": topology})
 
 
 def with_memory(cluster, memory):

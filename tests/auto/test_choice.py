@@ -17,7 +17,7 @@ from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.compute.models import DEFAULT_COMPUTE
 from geartrain.simulator.models.workloads import get_workload
 from tests.auto import jobs
-from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, mlp, with_device, with_memory
+from tests.auto.jobs import FAST, SLOW, UNEQUAL, make_task, mlp, with_device, with_memory, with_server
 
 THIN = cpu_cluster(1, "100 Mbit/s", "20 us")
 
@@ -89,8 +89,10 @@ def test_shares_follow_the_speeds_unless_they_would_change_the_result_or_the_use
 
 @pytest.mark.extended
 def test_a_model_that_does_not_fit_is_split():
-    def chosen(memory, **options):
+    def chosen(memory, is_elastic=False, **options):
         cluster = with_memory(cpu_cluster(4, "100 Mbit/s", "1 ms"), memory)
+        if is_elastic:
+            cluster = with_server(cluster)
         job = AutoJob(
             workload=get_workload("alexnet"), placement=Placement(cluster, 8), batch=8, compute_model=DEFAULT_COMPUTE
         )

@@ -14,7 +14,7 @@ from geartrain.auto.choice import choose, parse_choice
 from geartrain.common.errors import StrategyError
 from geartrain.papers.stanza.method import Stanza
 from geartrain.simulator.costs.model import CostModel
-from tests.auto.jobs import FAST, job_of, make_task, plain_loop
+from tests.auto.jobs import FAST, job_of, make_task, plain_loop, with_server
 
 LINK = cpu_cluster(1, "100 Mbit/s", "20 us")
 BATCH = 48
@@ -88,7 +88,7 @@ def test_batch_norm_private_data_and_changing_nodes_rule_out_a_pipeline(only):
     assert choose(cnn_job(cnn_task(local_data=True))).method is None
     assert choose(cnn_job(cnn_task(coupled_loss=True))).method is None
     assert choose(cnn_job(allows_splitting=False)).method is None
-    assert choose(cnn_job(is_elastic=True)).method is None
+    assert choose(cnn_job(cluster=with_server(LINK))).method is None
 
 
 @pytest.mark.extended

@@ -33,6 +33,7 @@ class Job:
     gradient_bytes: int = LARGE
     latency: float = 0.002
     update: float = 0.0
+    is_launch_bound: bool = False
     slow_steps: range = range(0)
     jitter: float = 0.03
     main: dict = field(default_factory=dict)
@@ -50,6 +51,7 @@ class Job:
         review = JobReview()
         standby = StandbySchedule()
         exchange = review.review(record, EXACT, limits).exchange
+        lead = 0.0  # by which a step begins before the previous commit
         for step in range(steps):
             for name, node in nodes.items():
                 if (
@@ -61,11 +63,13 @@ class Job:
                     self.seconds += pause
                     standby.note_pause(name, pause)
                     record = rules.assign_shares(rules.add_member(record, Member(id=name, name=name), self.seconds))
-            review.begin_step(record, step, exchange, self.seconds)
+            review.begin_step(record, step, exchange, self.seconds - lead)
             self.exchanges.append(exchange)
             self.sizes.append(len(record.members))
 
             speeds = {each.id: BATCH / nodes[each.id].slowdown for each in record.members}
+            if self.is_launch_bound:  # any share takes as long as the whole batch
+                speeds = {each.id: len(each.share) for each in record.members}
             compute = max(len(each.share) / speeds[each.id] for each in record.members)
             compute *= noise.uniform(1 - self.jitter, 1 + self.jitter)
             link = max(nodes[name].link for name in speeds) / (1 if exchange == EXACT else 7.5)
@@ -75,6 +79,7 @@ class Job:
             commit = self.seconds + (link if exchange == LOOK_AHEAD and not is_hidden else compute + link)
             self.seconds = (self.seconds + compute if is_hidden else commit) + self.update
 
+            lead = link if exchange == LOOK_AHEAD and not is_hidden else 0.0
             members = tuple(each.replace(speed=speeds[each.id]) for each in record.members)
             record = rules.balance_shares(record.replace(members=members, step=step + 1, time=commit).at_step(step + 1))
             decision = review.review(record, exchange, limits)
@@ -140,7 +145,7 @@ def test_a_large_model_never_crosses_a_thin_link_in_full(first_step):
 
 
 @pytest.mark.parametrize("first_step", [0, 20])
-@pytest.mark.parametrize("slowdown", [1.5, 2, 3, 4])
+@pytest.mark.parametrize("slowdown", [1.5, 2, 2.8, 3, 4])
 def test_a_slower_node_that_helps_stays(slowdown, first_step):
     job = Job([Node(slowdown=slowdown, link=0.01, first_step=first_step)]).run(200)
     assert set(job.sizes[first_step:]) == {2}
@@ -169,6 +174,16 @@ def test_only_the_node_that_slows_the_job_stands_by():
 def test_a_node_returns_at_once_if_the_main_node_is_slower_alone_than_its_speed_suggested():
     job = Job([Node(link=0.01)], update=1.0).run(100)
     assert job.sizes[-70:] == [2] * 70
+
+
+def test_a_main_node_that_is_no_faster_with_half_the_batch_ends_up_alone():
+    job = Job([Node(link=12)], is_launch_bound=True).run(3000)
+    assert job.seconds < 1.03 * 3000
+
+
+def test_a_trial_of_the_main_node_alone_ends_soon_if_the_other_helps():
+    job = Job([Node(link=6)]).run(3000)
+    assert 0 < job.sizes.count(1) < 10 and job.seconds < 1.02 * 0.8 * 3000
 
 
 def test_the_hint_is_given_once_and_only_if_local_steps_would_help(caplog):

@@ -16,7 +16,7 @@ from benchmarks.common.tasks import cpu_cluster
 from benchmarks.speed.auto_large import LLAMA_1B, LLAMA_8B, gpu_cluster
 from geartrain.auto.choice import choose, parse_choice
 from geartrain.common.errors import InsufficientMemoryError
-from tests.auto.jobs import FAST, SLOW, UNEQUAL, deep_mlp, job_of, make_task, plain_loop, with_memory
+from tests.auto.jobs import FAST, SLOW, UNEQUAL, deep_mlp, job_of, make_task, plain_loop, with_memory, with_server
 
 BAD_FIRST_LINK = cpu_cluster(1, "1000 Gbit/s", "0 us", overrides={"links": [{"node": 0, "bandwidth": "1 Mbit/s"}]})
 
@@ -44,16 +44,14 @@ def test_nodes_with_their_own_data_all_train(options):
 
 
 def test_an_elastic_job_splits_no_model_across_nodes():
-    options = {"cluster": with_memory(FAST, "5 MiB"), "task": make_task(deep_mlp), "workers": 4, "batch": 16}
+    options = {
+        "cluster": with_server(with_memory(FAST, "5 MiB")),
+        "task": make_task(deep_mlp),
+        "workers": 4,
+        "batch": 16,
+    }
     with pytest.raises(InsufficientMemoryError, match="torchrun"):
-        choose(job_of(**options, is_elastic=True))
-
-
-def test_an_elastic_node_has_room_when_the_others_leave():
-    cluster = with_memory(FAST, "1 MiB")
-    assert choose(job_of(cluster, workers=8, batch=4096, exact=True)).strategy.num_microbatches == 1
-    strategy = choose(job_of(cluster, workers=8, batch=4096, exact=True, is_elastic=True)).strategy
-    assert gt.Run(task=make_task(), cluster=cluster, strategy=strategy, workers=1, batch=4096).predict().fits
+        choose(job_of(**options))
 
 
 def test_a_coupled_loss_gets_no_microbatches():
