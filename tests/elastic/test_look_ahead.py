@@ -15,6 +15,7 @@ import torch
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from torch import nn
+from torch.nn.utils import parameters_to_vector
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader
 
@@ -412,11 +413,14 @@ def test_all_nodes_apply_each_mean_with_the_learning_rate_of_the_main_node():
     assert job.nodes[1].rates == pytest.approx(job.main.rates)
 
 
-@BOTH_LOOPS
-def test_four_bits_keep_the_nodes_equal_and_close_to_the_rule(node_class):
+@pytest.mark.parametrize(("node_class", "codec"), [(TaskNode, "int4"), (LoopNode, "fp16")])
+def test_a_codec_keeps_the_nodes_equal_and_close_to_the_rule(node_class, codec):
+    """The script's Adam would turn the rounding of a small gradient to four bits into a whole step."""
     plans = [Plan(), Plan(2.0, joins_at=2), Plan(fails_at=7, is_killed=True)]
-    job = Job(node_class, plans, strategy="ddp:codec=int4,delay=1")
-    first, second = (list(node.model.parameters()) for node in job.nodes[:2])
-    assert all(map(torch.equal, first, second))
+    job = Job(node_class, plans, strategy=f"ddp:codec={codec},delay=1")
+    first, second = (parameters_to_vector(node.model.parameters()) for node in job.nodes[:2])
+    assert torch.equal(first, second)
     assert not [event for event in job.record.events if event.kind in ("repaired", "evicted")]
-    torch.testing.assert_close(first, job.main.plain_weights(job.steps, job.main.pauses), rtol=0, atol=0.1)
+    initial = parameters_to_vector(shared_job.make_task().build_model(0).parameters())
+    expected = parameters_to_vector(job.main.plain_weights(job.steps, job.main.pauses))
+    assert 0 < torch.dist(first, expected) < 0.1 * torch.dist(initial, expected)
