@@ -144,6 +144,7 @@ BENCHMARKS = (
     Benchmark(
         "host-memory", "speed.host_memory:bytes_per_parameter", 5, "an elastic node's extra memory", needs="nats-server"
     ),
+    Benchmark("pool-start", "speed.pool_start:added_time", 2, "what `run` adds to a script's start", timed=True),
     Benchmark("speed-commands", "speed.commands:command_times", 2, "list and predict against importing PyTorch"),
     Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions and large simulations"),
     Benchmark(

@@ -127,7 +127,7 @@ class Machine:
                 self._say("Connected." if self._job is not None else "Connected, and waiting for a job.")
             self._is_connected = True
         elif self._is_connected is not False and time.monotonic() - self._last_connected > _QUIET_SECONDS:
-            advice = "Is `geartrain serve` running there, and its port open? This machine keeps trying."
+            advice = "This machine keeps trying. Check `geartrain status` on the server's machine, and its firewall."
             self._say(f"Not connected: {self._connection.error}\n{advice}")
             self._is_connected = False
 

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatch
 from pathlib import Path
@@ -20,6 +21,7 @@ MAX_FILES = 20_000
 
 _OUTSIDE_FOLDER = ".geartrain-inputs"  # on other machines, for the files from outside the working folder
 _SHOWN_FILES = 5
+_MAX_EDITED_BYTES = 2**20
 _SOURCE_SUFFIXES = (".py", ".sh", ".toml", ".yaml", ".yml", ".ipynb")
 
 # A folder with one of these entries is an environment or a cache, or holds the results of a training.
@@ -69,6 +71,7 @@ class FileSelection:
         self.files: dict[str, Path] = {}
         self.secrets: set[str] = set()
         self.unsent: set[str] = set()
+        self._time_ns = time.time_ns()
         self._folder = folder
         self._exclude = [os.path.normpath(pattern) for pattern in exclude]
         self._outputs = outputs or {}
@@ -107,9 +110,12 @@ class FileSelection:
         """Return `outputs` for the next run, given the selection from before this run."""
         outputs = {}
         for name, path in self.files.items():
-            is_new = name not in earlier.files and name not in self._tracked
-            if is_new and not name.endswith(_SOURCE_SUFFIXES):
-                outputs[name] = path.stat().st_mtime_ns
+            status = path.stat()
+            # The user may have edited a small file meanwhile.
+            is_rewritten = status.st_mtime_ns > earlier._time_ns and status.st_size > _MAX_EDITED_BYTES
+            is_written = name not in earlier.files or is_rewritten
+            if is_written and name not in self._tracked and not name.endswith(_SOURCE_SUFFIXES):
+                outputs[name] = status.st_mtime_ns
         return outputs
 
     def _add_included(self, text: str) -> None:
@@ -185,6 +191,8 @@ class FileSelection:
             self.files[name] = path
 
     def _is_excluded(self, name: str) -> bool:
+        if not self._exclude:
+            return False
         paths = [Path(name), *Path(name).parents[:-1]]
         return any(
             fnmatch(text, pattern) for path in paths for text in (str(path), path.name) for pattern in self._exclude
@@ -192,7 +200,7 @@ class FileSelection:
 
     def _is_environment(self, name: str, path: Path) -> bool:
         is_hidden = path.name.startswith(".") and name not in self._tracked and path.name != ".python-version"
-        return is_hidden or any(os.path.exists(path / marker) for marker in _ENVIRONMENT_MARKERS)
+        return is_hidden or _has_any(path, _ENVIRONMENT_MARKERS)
 
     def _is_generated(self, name: str, path: Path) -> bool:
         if self._is_environment(name, path):
@@ -203,7 +211,11 @@ class FileSelection:
             return True
         if any(fnmatch(path.name, pattern) for pattern in _GENERATED_NAMES):
             return True
-        return any(os.path.exists(path / marker) for marker in _OUTPUT_MARKERS)
+        return _has_any(path, _OUTPUT_MARKERS)
+
+
+def _has_any(folder: Path, names: set[str]) -> bool:
+    return os.path.isdir(folder) and any(os.path.exists(folder / name) for name in names)
 
 
 def _walk(folder: Path, prefix: str, is_skipped: Callable[[str, Path], bool]) -> Iterator[tuple[str, Path]]:

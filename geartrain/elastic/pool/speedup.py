@@ -7,7 +7,7 @@ import statistics
 from geartrain.common.job_record import JobRecord
 from geartrain.common.number_format import format_duration
 
-_MIN_TIMINGS = 3
+_MIN_TIMINGS = 4
 _NOISE = 0.05
 
 
@@ -58,21 +58,24 @@ class SpeedupMeter:
         if self._shared_steps == 0:
             return f"{machines}, but the others came too late to help {name}"
 
+        def seconds_alone(step_seconds: float) -> float:
+            return total_seconds - self._shared_seconds + self._shared_steps * step_seconds
+
         is_timed = len(self._step_seconds_alone) >= _MIN_TIMINGS
         if is_timed:
-            step_seconds = statistics.median_low(self._step_seconds_alone)
+            # A gain must hold even against the main node's faster steps, and a loss against its usual ones.
+            fast, usual, _ = map(seconds_alone, statistics.quantiles(self._step_seconds_alone, method="inclusive"))
         elif record.main.speed and record.spec.batch:
             # A part of a batch often takes longer per sample than the whole, so this flatters the other machines.
-            step_seconds = record.spec.batch / record.main.speed
+            fast = seconds_alone(record.spec.batch / record.main.speed)
+            usual = fast
         else:
             return f"{machines}; {name} never trained alone, so the speedup is unknown"
-        seconds_alone = total_seconds - self._shared_seconds + self._shared_steps * step_seconds
-        speedup = seconds_alone / total_seconds
-        times = f"{format_duration(total_seconds)} instead of about {format_duration(seconds_alone)}"
-        if speedup < 1 - _NOISE:
-            return f"{machines}, but slower than {name} alone: {times}"
-        if speedup < 1 + _NOISE:
-            return f"{machines}, but no faster than {name} alone"
+        if usual < (1 - _NOISE) * total_seconds:
+            times = f"{format_duration(total_seconds)}, not {format_duration(usual)}"
+            return f"{machines}, but slower than {name} alone ({times})"
+        if fast < (1 + _NOISE) * total_seconds:
+            return f"{machines}, but not clearly faster than {name} alone"
         if not is_timed:
-            return f"{machines}, at best {speedup:.1f} times as fast as {name}, which was not timed alone"
-        return f"{machines}, {speedup:.1f} times as fast as {name} alone: {times}"
+            return f"{machines}, at most {fast / total_seconds:.1f} times as fast as {name} alone (estimated)"
+        return f"{machines}, {fast / total_seconds:.1f} times as fast as {name} alone"

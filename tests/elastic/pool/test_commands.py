@@ -52,7 +52,6 @@ for epoch in job.epochs(10_000):
     if os.path.exists("stop"):
         break
 job.finish()
-print("error", (model.weight - 1).abs().max().item(), ";")
 """
 
 
@@ -122,7 +121,7 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
 @pytest.mark.emu
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-def test_machines_behind_nat_help_with_a_script_that_is_changed_interrupted_and_resumed(tmp_path):
+def test_machines_behind_nat_help_with_a_script_that_is_interrupted_and_resumed(tmp_path):
     with Wan() as wan, Machines(tmp_path, wan) as machines:
         wan.add("desktop")
         joins = {}

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import time
 
 import pytest
 
@@ -74,7 +75,10 @@ def test_environments_and_outputs_stay(project):
 
 
 def test_files_that_a_run_has_created_stay_until_they_are_edited_or_named(project):
+    create(project, "model.pt")
     before = FileSelection(project, [])
+    create(project, "model.pt", text="x" * 2**21)
+    os.utime(project / "model.pt", (time.time() + 1,) * 2)  # the clock of file systems is coarse
     create(project, "results/weights.bin", "table.csv", "written_meanwhile.py")
     outputs = FileSelection(project, []).outputs_since(before)
     assert select(project, "--out", "results", outputs=outputs) == {"written_meanwhile.py"}

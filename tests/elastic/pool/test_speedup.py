@@ -29,10 +29,11 @@ def describe(*phases):
     ("phases", "verdict"),
     [
         ([(10, 1, False), (100, 0.5, True)], "1.6 times as fast as desktop alone"),  # 130 s against 80 s
-        ([(2, 9, False), (8, 1, False), (100, 1, True)], "no faster"),  # warming up is not the speed alone
+        ([(2, 9, False), (8, 1, False), (100, 1, True)], "not clearly"),  # warming up is not the speed alone
         ([(10, 1, False), (1, 90, True), (100, 0.5, True)], "slower"),  # the pause for joining counts
+        ([(4, 1, False), (6, 2, False), (100, 1, True)], "not clearly"),  # the steps alone are too uneven
         ([(10, 1, False), (100, 2, True)], "slower"),
-        ([(100, 0.1, True)], "at best 2.3 times"),
+        ([(100, 0.1, True)], "at most 2.3 times"),
         ([(100, 1, True)], "slower"),
         ([(10, 1, False)], "alone; no other"),
     ],
