@@ -16,7 +16,11 @@ from benchmarks.common.results import Header, Outputs
 EMPTY_SCRIPT = "import time; print(time.time())"
 
 TRAINER_SCRIPT = """
-import time, torch, transformers
+import os, time
+if "GEARTRAIN_JOIN" in os.environ and "GEARTRAIN_MAIN" not in os.environ:
+    time.sleep(600)  # a real second machine would not take this one's cores
+
+import torch, transformers
 
 class FirstStep(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
@@ -41,7 +45,10 @@ GEARTRAIN = [sys.executable, "-m", "geartrain"]
 def _time_script(command: list[str], folder: Path, environment: dict[str, str]) -> float:
     """Return the seconds until the script prints the time."""
     begin = time.time()
-    done = subprocess.run([*command, "script.py"], cwd=folder, env=environment, capture_output=True, check=True)
+    # Linux divides a busy CPU among sessions, and `run` gives its script a new one.
+    done = subprocess.run(
+        [*command, "script.py"], cwd=folder, env=environment, capture_output=True, check=True, start_new_session=True
+    )
     return float(done.stdout.split()[0]) - begin
 
 

@@ -33,8 +33,8 @@ from geartrain.elastic.protocol import random_id
 from geartrain.elastic.script_environment import RESUME_VARIABLE, script_environment
 from geartrain.elastic.server import pool_folder
 
-_OFFER_SECONDS = 0.2
-_LISTEN_SECONDS = 0.5  # for another launcher's offers
+_OFFER_SECONDS = 0.1
+_LISTEN_SECONDS = 0.3  # for the offers of another launcher, and the reports of the machines
 _CONNECT_SECONDS = 1.5
 _PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
 _POLL_SECONDS = 0.05

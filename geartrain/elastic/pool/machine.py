@@ -32,7 +32,7 @@ from geartrain.elastic.server import pool_folder
 FIRST_BACKOFF_SECONDS = 5.0
 
 _MAX_BACKOFF_SECONDS = 300.0
-_REPORT_SECONDS = 0.25
+_REPORT_SECONDS = 0.2
 _POLL_SECONDS = 0.1
 _PATIENCE_SECONDS = 10.0
 _QUIET_SECONDS = 3.0  # a shorter outage is not mentioned
