@@ -108,7 +108,8 @@ class Invite:
     @classmethod
     def parse(cls, line: str) -> Invite:
         """Invert `encode`. Raises `ConfigurationError`, which never quotes the line."""
-        line = "".join(line.split())  # a terminal or a mail program may have wrapped it
+        # It may be the whole command that `geartrain invite` has printed, which a mail program may have wrapped.
+        line = "".join(line.split()).removeprefix("geartrainjoin")
         fields = None
         if line.startswith(INVITE_PREFIX):
             with suppress(ValueError):

@@ -265,6 +265,12 @@ def test_invite_in_the_wrong_place_is_not_quoted(command, capsys, workdir):
     assert not reveals_token("".join(capsys.readouterr()))
 
 
+def test_printed_command_is_an_invite(tmp_path):
+    invite = replace(INVITE, address="[::1]:4333", can_launch=False)
+    (tmp_path / "invite").write_text(textwrap.fill(f"geartrain join {invite.encode()}", 40))
+    assert gt.Invite.load(tmp_path / "invite") == invite
+
+
 def test_reprs_omit_the_invite():
     assert not reveals_token(repr([INVITE, CREDENTIALS, TrainConfig("digits", join=LINE)]))
 

@@ -19,7 +19,7 @@ from geartrain.elastic.pool.messages import CHUNK_BYTES, ChunkRequest, FileConte
 
 _MAX_SNAPSHOT_BYTES = 2**26
 _PARALLEL_REQUESTS = 16
-_RETRY_SECONDS = 10.0
+_RETRY_SECONDS = 5.0
 _KEEP_SECONDS = 14 * 24 * 3600
 _MANIFEST_FILE = ".geartrain-manifest.json"
 
@@ -135,22 +135,29 @@ class FileCache:
             future.set_result(data)
 
     async def _fetch_file(self, name: str, content: FileContent) -> None:
+        """A large file may take longer than a job, so the next one continues its download."""
         partial = self.path(content).with_suffix(".partial")
-        offsets = iter(range(0, content.size, CHUNK_BYTES))
+        partial.touch()
+        missing = range(partial.stat().st_size // CHUNK_BYTES * CHUNK_BYTES, content.size, CHUNK_BYTES)
+        offsets = iter(missing)
+        unanswered = set()
 
         async def work(descriptor: int) -> None:
             for offset in offsets:
+                unanswered.add(offset)
                 os.pwrite(descriptor, await self._request(ChunkRequest(sha256=content.sha256, offset=offset)), offset)
+                unanswered.remove(offset)
 
-        try:
-            with partial.open("wb") as file:
-                count = min(_PARALLEL_REQUESTS, content.size // CHUNK_BYTES + 1)
-                await _run_all(work(file.fileno()) for _ in range(count))
-            if await asyncio.to_thread(_hash_of, partial) != content.sha256:
-                raise RunError("{} has changed since the job started", name)
-            partial.replace(self.path(content))
-        finally:
-            partial.unlink(missing_ok=True)
+        with partial.open("r+b") as file:
+            try:
+                await _run_all(work(file.fileno()) for _ in missing[:_PARALLEL_REQUESTS])
+            finally:
+                if unanswered:
+                    file.truncate(min(unanswered))
+        if await asyncio.to_thread(_hash_of, partial) != content.sha256:
+            partial.unlink()
+            raise RunError("{} was damaged on the way, or has changed since the job started", name)
+        partial.replace(self.path(content))
 
     async def _request(self, request: ChunkRequest) -> bytes:
         payload = request.encode()

@@ -118,10 +118,12 @@ class Launcher:
         subscriptions = {
             subject("*", "job"): self._handle_offer,
             subject("*", "machine", "*"): self._handle_report,
-            subject("*", "request", invite.user): self._handle_request,
             subject(invite.user, "main", "*"): self._handle_record,
         }
         self._connection = PersistentConnection(invite, "launcher", subscriptions, _PATIENCE_SECONDS)
+        # Offers must not wait behind the files of a machine that joins late.
+        requests = {subject("*", "request", invite.user): self._handle_request}
+        self._file_connection = PersistentConnection(invite, "launcher's files", requests, _PATIENCE_SECONDS)
 
     def _select_files(self) -> FileSelection:
         request = self._request
@@ -144,7 +146,8 @@ class Launcher:
 
     async def run(self, command: Sequence[str], *, resume: bool) -> int:
         """Run `command` here, and return its exit code. Raises `ConfigurationError` if the job cannot start."""
-        tasks = [asyncio.create_task(self._connection.run()), asyncio.create_task(self._answer_requests())]
+        coroutines = [self._connection.run(), self._file_connection.run(), self._answer_requests()]
+        tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         try:
             await self._listen()
             self._state.last_run = self._request
@@ -185,7 +188,7 @@ class Launcher:
             size = format_size(sum(content.size for content in files.values()))
             self._say(f"starting here and on {', '.join(sorted(self._machines))}, with {len(files)} file(s) ({size})")
         else:
-            self._say("starting alone; machines that run `geartrain join` can come in at any time")
+            self._say("starting alone; no other machine of the pool is online yet")
         if self._selection.secrets:
             names = shlex.join(sorted(self._selection.secrets)[:5])
             self._say(f"not sending what looks like a secret: {names} (see `geartrain run --include`)")
@@ -260,6 +263,8 @@ class Launcher:
             for word in sorted(self._selection.unsent):
                 if word in report.error:
                     lines.append(f"{word} was not sent; to send it, use `geartrain run --include {word}`")
+            if "No module named" in report.error and "PYTHONPATH" in os.environ.keys() - self._manifest.environment:
+                lines.append("or, if it is on your PYTHONPATH, use `geartrain run --env PYTHONPATH`")
             self._say_once("\n  ".join(lines))
         elif report.state == "receiving files":
             since = self._receiving_since.setdefault(name, time.monotonic())
@@ -281,7 +286,7 @@ class Launcher:
             with suppress(ValueError):
                 answer = self._source.answer(ChunkRequest.model_validate_json(payload))
                 if answer is not None:
-                    await self._connection.publish(subject(self._invite.user, "file", user), answer)
+                    await self._file_connection.publish(subject(self._invite.user, "file", user), answer)
             await asyncio.sleep(0)
 
 

@@ -186,6 +186,7 @@ class Machine:
 
     def _handle_file(self, message: Msg) -> None:
         if self._job is not None and message.subject.split(".")[1] == self._job.launcher:
+            self._job.last_heard = time.monotonic()  # on a slow link, the offers wait behind the chunks
             self._cache.handle_answer(message.data)
 
     # --- running a node -----------------------------------------------------------------------------------------------

@@ -82,6 +82,31 @@ def test_files_arrive_despite_lost_messages_and_only_changes_are_sent_again(
     assert (tmp_path / "job" / ".download").exists()
 
 
+def test_interrupted_download_continues_in_the_next_job(project, tmp_path):
+    source, manifest = offer(project)
+    large = {"large": max(manifest.files.values(), key=lambda content: content.size)}
+    offsets = []
+
+    async def fetch(lost_offset):
+        async def send(payload):
+            request = ChunkRequest.model_validate_json(payload)
+            offsets.append(request.offset // CHUNK_BYTES)
+            if offsets[-1] != lost_offset:
+                cache.handle_answer(source.answer(request))
+
+        cache = FileCache(tmp_path / "cache", send)
+        task = asyncio.create_task(cache.fetch(large))
+        while lost_offset is not None and len(offsets) < 4:
+            await asyncio.sleep(0.01)
+        if lost_offset is None:
+            await task
+        return cache.missing(large)
+
+    assert asyncio.run(fetch(lost_offset=2)) == large
+    assert asyncio.run(fetch(lost_offset=None)) == {}
+    assert offsets == [0, 1, 2, 3, 2, 3]
+
+
 def test_late_machine_gets_the_code_that_the_job_started_with(project, tmp_path):
     source, manifest = offer(project)
     (project / "train.py").write_text("lr = 2")
