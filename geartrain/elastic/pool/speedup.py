@@ -27,13 +27,15 @@ class SpeedupMeter:
 
     def update(self, record: JobRecord) -> None:
         """Take the main node's newest record."""
+        # A node may have come and gone between two of the records that this meter sees.
+        joined = {event.name for event in record.events if event.kind == "joined" and event.node_id != record.main_id}
+        has_others = len(record.members) > 1 or bool(record.joining)
+        self._is_shared = self._is_shared or has_others or not joined <= self._names
+        self._names |= joined | {member.name for member in record.members[1:]}
         previous = self._previous
         if previous is None or previous.main_id != record.main_id:
             self._previous = record
             return
-        has_others = len(record.members) > 1 or bool(record.joining)
-        self._names.update(member.name for member in record.members[1:])
-        self._is_shared = self._is_shared or has_others
         steps = record.step - previous.step
         if steps <= 0:
             return
@@ -56,7 +58,7 @@ class SpeedupMeter:
             return f"{name} trained alone; no other machine took part"
         machines = f"{len(self._names) + 1} machines"
         if self._shared_steps == 0:
-            return f"{machines}, but the others came too late to help {name}"
+            return f"{machines}, but {name} took nearly all steps alone"
 
         def seconds_alone(step_seconds: float) -> float:
             return total_seconds - self._shared_seconds + self._shared_steps * step_seconds

@@ -42,5 +42,12 @@ def test_verdict_follows_the_times(phases, verdict):
     assert verdict in describe(*phases)
 
 
+def test_node_that_left_between_two_records_is_counted():
+    record = JobRecord(main_id="a", spec=JobSpec(strategy="ddp"), round_id="r", state_id="s", members=(MAIN,))
+    meter = SpeedupMeter()
+    meter.update(record.with_event("joined", MAIN, 0).with_event("joined", OTHER, 0).replace(step=9, num_commits=9))
+    assert meter.describe(1.0).startswith("2 machines, but")
+
+
 def test_script_without_training_has_no_verdict():
     assert SpeedupMeter().describe(1.0) is None
