@@ -208,7 +208,7 @@ class ElasticNode(ABC):
         adapter: A strategy may set this before `begin`.
         has_left: Whether this node has left the job for good. The loop must then save and stop.
         failure: Why it has left, unless it was told to, or its loop has ended before the job.
-        final_step: The number of the job's steps, once it has ended and this node has the final model.
+        final_step: The number of the job's steps, once it has ended and this node has the final model, or needs none.
         rounds_by_num_nodes: How many of the strategy's rounds this node has completed, by the number of nodes in them.
     """
 
@@ -296,7 +296,7 @@ class ElasticNode(ABC):
 
     @abstractmethod
     def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
-        """Return the members' mean of this worker's shards, weighted by their shares. See `all_gather`."""
+        """Return the members' mean of those `tensors` that differ, weighted by their shares. See `all_gather`."""
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:

@@ -139,7 +139,7 @@ class _StateUpload(_RunningTransfer):
     Attributes:
         follows: Whether it began with a snapshot, and so can continue while the members train.
         backlog: The updates that have not been sent.
-        position: That of the last state that was sent.
+        position, checksums: Those of the last state that was sent; see `ReplayedState.untrained_checksums`.
         needs_pause: Whether the receiver cannot catch up otherwise.
     """
 
@@ -148,6 +148,7 @@ class _StateUpload(_RunningTransfer):
         self.follows = follows
         self.backlog: list[Update] = []
         self.position = position
+        self.checksums: dict[str, str] = {}
         self.needs_pause = not follows
         self._has_sent_updates = False
         self._progress = SendProgress()
@@ -318,7 +319,11 @@ class Uploads:
 
     def _send_backlog(self, upload: _StateUpload, position: Position) -> None:
         if self._is_sender:
-            state = self._replica.shorten(self._state_at(position), upload.backlog)
+            state = self._state_at(position)
+            checksums = self._replica.untrained_checksums(state)
+            changed = [name for name, checksum in checksums.items() if checksum != upload.checksums.get(name)]
+            upload.checksums = checksums
+            state = self._replica.shorten(state, upload.backlog, changed)
             upload.send(pack_state(state, copy=True, owned=tensors_in(state["updates"])))
         upload.note_batch(position)
 
@@ -350,8 +355,10 @@ class Uploads:
     def _begin(
         self, routes: Sequence[StateRoute], position: Position, state: PackedState | None, *, follows: bool
     ) -> None:
+        checksums = self._replica.untrained_checksums(self._get_state()) if follows and self._is_sender else {}
         for route in routes:
             upload = _StateUpload(self._transport, route, position, follows=follows)
+            upload.checksums = checksums
             self._uploads[route.request.id] = upload
             if state is not None:
                 upload.send(state)

@@ -56,7 +56,7 @@ def agree_on_final_tensors(
         buffers = {
             name: tensors[name] for name in names if name not in parameters and tensors[name].is_floating_point()
         }
-    values = weighted_means(buffers, weight, group)
+    values = _weighted_means(buffers, weight, group)
     works = []
     for name in names:
         if name in buffers:
@@ -71,8 +71,14 @@ def agree_on_final_tensors(
     return values
 
 
-def weighted_means(tensors: Mapping[str, Tensor], weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
-    """Return the members' weighted mean of each tensor. Raises `RuntimeError` if a member is lost."""
+def average_differing(tensors: Mapping[str, Tensor], weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
+    """Return the members' weighted mean of each tensor that differs. Raises `RuntimeError` if a member is lost."""
+    checksums = _gather_checksums(tensors, group)
+    differing = {name: tensor for name, tensor in tensors.items() if len(set(checksums[name])) > 1}
+    return _weighted_means(differing, weight, group)
+
+
+def _weighted_means(tensors: Mapping[str, Tensor], weight: float, group: dist.ProcessGroup) -> dict[str, Tensor]:
     total_weight = torch.tensor([weight], dtype=torch.float64, device="cpu")
     works = [group.allreduce([total_weight])]
     sums = {}

@@ -27,7 +27,7 @@ from geartrain.elastic.catch_up import Position, Uploads, plan_uploads
 from geartrain.elastic.channel import Transfers
 from geartrain.elastic.client import Client
 from geartrain.elastic.coordinator import Coordinator
-from geartrain.elastic.final_state import agree_on_final_tensors, weighted_means
+from geartrain.elastic.final_state import agree_on_final_tensors, average_differing
 from geartrain.elastic.group import ElasticGroup
 from geartrain.elastic.invite import Invite
 from geartrain.elastic.monitor import WatchedExchange
@@ -167,7 +167,8 @@ class JobNode(NodeSession):
         self._connect()
         self._shards = tuple(self._workers.share(self._shard))
         self._replica = ReplayedState(loop, [membership.shared_state for membership in self._memberships])
-        self._is_replayable = all(self._workers.share(self._replica.is_worth_replaying()))
+        is_replayable = self._replica.is_worth_replaying(is_sharded=len(set(self._shards)) > 1)
+        self._is_replayable = all(self._workers.share(is_replayable))
         if self.is_main:
             self._uploads = Uploads(
                 self._transport,
@@ -624,7 +625,7 @@ class JobNode(NodeSession):
         if not any(self._workers.share(bool(tensors))):
             return {}
         return self._run_round(
-            "average", lambda members: weighted_means(tensors, self._replica_weight(), members.group)
+            "average", lambda members: average_differing(tensors, self._replica_weight(), members.group)
         )
 
     def _run_round(self, purpose: str, run: Callable[[Members], _Result]) -> _Result | None:

@@ -1,11 +1,12 @@
 """What the main node sends to one that catches up while the members keep training.
 
 It sends a snapshot, and then batches of the updates that lead to its current state. A batch has the form of a snapshot,
-but "updates" stands for the model and the optimizer. Each update is one of:
+but "updates" stands for the trained weights and the optimizer, and it lacks the other tensors that have not changed.
+Each update is one of:
 
     "step"      an optimizer step with the mean gradient of a round; see `step_log.py`
     "round"     a round of a `ReplayableState`, such as an outer step of `local_sgd`
-    "weights"   parameters that the loop has written by itself, as by clamping them
+    "weights"   trained parameters that the loop has written by itself, as by clamping them
 
 A batch also has a checksum of the result. On the same hardware, the receiver must arrive at exactly that.
 """
@@ -13,7 +14,7 @@ A batch also has a checksum of the result. On the same hardware, the receiver mu
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -59,7 +60,6 @@ class ReplayedState:
         self.states = states
         self.optimizers = loop.optimizers
         self.parameters: list[Tensor] = list(loop.model.parameters())
-        self._model = loop.model
 
     @property
     def frozen_parameters(self) -> list[Tensor]:
@@ -70,24 +70,33 @@ class ReplayedState:
         """Whether all members take the same optimizer steps."""
         return not all(isinstance(state, ReplayableState) for state in self.states)
 
-    def is_worth_replaying(self) -> bool:
+    def is_worth_replaying(self, *, is_sharded: bool) -> bool:
         """Return whether a node should download this state without a pause."""
         state_dicts = [state.shared_state_dict() for state in self.states]
         for state, values in zip(self.states, state_dicts, strict=True):
             if not values.keys() >= set(_updated_keys(state)):
                 return False
-        can_record_steps = all(map(can_observe_steps, self.optimizers)) and not any(map(is_dtensor, self.parameters))
-        if self.averages_gradients and not can_record_steps:
+        is_whole = not is_sharded and not any(map(is_dtensor, self.parameters))
+        if self.averages_gradients and not (is_whole and all(map(can_observe_steps, self.optimizers))):
             return False
         return sum(tensor.nbytes for tensor in tensors_in(state_dicts)) >= MIN_REPLAY_BYTES
 
-    def shorten(self, state: dict[str, Any], updates: Sequence[Update]) -> dict[str, Any]:
-        """Return the node's `state` for a receiver that has the one from before `updates`."""
+    def untrained_checksums(self, state: dict[str, Any]) -> dict[str, str]:
+        """Return the checksums of the buffers, the frozen weights and the like in the node's `state`, by name."""
+        trained = {local_tensor(parameter).data_ptr() for parameter in self.parameters if parameter.requires_grad}
+        untrained = state["loop"]["untrained"]
+        return {name: tensor_checksum(value) for name, value in untrained.items() if value.data_ptr() not in trained}
+
+    def shorten(self, state: dict[str, Any], updates: Sequence[Update], changed: Collection[str]) -> dict[str, Any]:
+        """Return the node's `state` for a receiver that has the one from before `updates`.
+
+        Args:
+            changed: The names of the `untrained_checksums` that were different then.
+        """
         strategies = []
         for shared, values in zip(self.states, state["strategies"], strict=True):
             strategies.append({key: value for key, value in values.items() if key not in _updated_keys(shared)})
-        names = dict(self._model.named_parameters(remove_duplicate=False))
-        untrained = {name: tensor for name, tensor in state["loop"]["untrained"].items() if name not in names}
+        untrained = {name: state["loop"]["untrained"][name] for name in changed}
         return {
             **state,
             "strategies": strategies,
@@ -115,7 +124,7 @@ class ReplayedState:
                 state.apply_update(update["update"], partial(_decode_into, update["results"]))
             else:
                 for position, values in update["weights"].items():
-                    local_tensor(self.parameters[position]).copy_(values)
+                    self.parameters[position].copy_(values)
         own = [state.shared_state_dict() for state in self.states]
         if received["hardware"] == self._describe_hardware() and received["checksum"] != self._checksum(own):
             raise ReplayError
@@ -123,7 +132,7 @@ class ReplayedState:
         return {**received, "strategies": strategies}
 
     def _checksum(self, state_dicts: Sequence[dict[str, Any]]) -> str:
-        # The model's buffers are sent, and its frozen parameters have their own updates.
+        # The model's other tensors are sent if they change.
         tensors = []
         for state, values in zip(self.states, state_dicts, strict=True):
             tensors += tensors_in([values[key] for key in _updated_keys(state) if key != "model"])
@@ -157,13 +166,11 @@ class UpdateLog:
         self.round_bytes = 0
         self._hooks = ExitStack()
         self._stepped: list[int] = []
-        self._watched = [index for index, parameter in enumerate(replica.parameters) if not parameter.requires_grad]
         if replica.averages_gradients:
             self._stepped = [index for index, parameter in enumerate(replica.parameters) if parameter.requires_grad]
-            self._watched += self._stepped
             for optimizer in replica.optimizers:
                 self._hooks.enter_context(observing_steps(optimizer, self._before_step, self._after_step))
-        self._checksums = self._compute_checksums(self._watched)
+        self._checksums = self._compute_checksums()
 
     @property
     def is_complete(self) -> bool:
@@ -193,7 +200,7 @@ class UpdateLog:
 
     def take_updates(self) -> list[Update]:
         """Return the updates since the last call. Call between two steps."""
-        self._add_written_weights(self._watched)
+        self._add_written_weights()
         self._steps.forget_used_means()
         updates = self._updates
         self._updates = []
@@ -204,7 +211,7 @@ class UpdateLog:
         self._hooks.close()
 
     def _before_step(self, optimizer: Optimizer) -> None:
-        self._add_written_weights(self._stepped)
+        self._add_written_weights()
         step = self._steps.describe_step(optimizer)
         if step is None:
             self._has_missed_step = True
@@ -212,19 +219,19 @@ class UpdateLog:
             self._add({"kind": "step", "optimizer": self._replica.optimizers.index(optimizer), **step})
 
     def _after_step(self, optimizer: Optimizer) -> None:
-        self._checksums |= self._compute_checksums(self._stepped)
+        self._checksums = self._compute_checksums()
 
-    def _add_written_weights(self, positions: Sequence[int]) -> None:
+    def _add_written_weights(self) -> None:
         weights = {}
-        for position, checksum in self._compute_checksums(positions).items():
+        for position, checksum in self._compute_checksums().items():
             if checksum != self._checksums[position]:
                 self._checksums[position] = checksum
-                weights[position] = local_tensor(self._replica.parameters[position]).to("cpu", copy=True)
+                weights[position] = self._replica.parameters[position].detach().to("cpu", copy=True)
         if weights:
             self._add({"kind": "weights", "weights": weights})
 
-    def _compute_checksums(self, positions: Sequence[int]) -> dict[int, str]:
-        return {position: tensor_checksum(local_tensor(self._replica.parameters[position])) for position in positions}
+    def _compute_checksums(self) -> dict[int, str]:
+        return {position: tensor_checksum(self._replica.parameters[position]) for position in self._stepped}
 
     def _add(self, content: dict[str, Any]) -> None:
         # Several optimizers refer to the same mean.

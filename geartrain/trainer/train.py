@@ -153,6 +153,8 @@ def _help_main_node(launch: LaunchedJob, config: TrainConfig, options: RunOption
     folder = options.out
     if folder is None or LEFT_EARLY_WARNING in result.warnings:
         return result
+    if is_started_by_join():  # it may not have received the final model
+        return result
     note = launch.on_rank_zero(lambda: helper_node.save_final_model(result, task, folder))
     return result.replace(notes=(*result.notes, note))
 

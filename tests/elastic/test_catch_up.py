@@ -43,6 +43,7 @@ def build_model():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
     model[0].requires_grad_(False)
+    model.register_buffer("table", torch.randn(WIDTH, WIDTH))  # constant, as the scales of quantized weights are
     return model
 
 
@@ -332,6 +333,16 @@ def test_a_task_gets_the_state_once_and_replays_four_bit_rounds(monkeypatch, ser
     assert (late.pauses, late.snapshots) == (set(), 1)
     assert late.snapshot_bytes < 3.01 * MODEL_BYTES
     assert 0 < late.update_bytes < MODEL_BYTES
+
+
+@pytest.mark.extended
+def test_auto_sends_the_state_once_and_then_four_bit_rounds(monkeypatch):
+    monkeypatch.setattr("geartrain.auto.review.SMALL_GRADIENT_BYTES", 0)
+    monkeypatch.setattr("geartrain.auto.review.JobReview._timing", lambda *_: None)  # the link stays unknown
+    first, second, late = run_scripts(monkeypatch, Script, "auto")
+    assert torch.equal(first.values, second.values)
+    assert (late.pauses, late.snapshots) == (set(), 1)
+    assert 0 < late.update_bytes < (ARRIVES - ASKS - 1) * MODEL_BYTES / 7
 
 
 @pytest.mark.extended
