@@ -100,8 +100,8 @@ class NodeScript:
         if self.step == REQUEST_STEP:
             Path(f"{self.name}-running").touch()
             wait_until(lambda: any(peer.download or peer.state is NodeState.WAITING for peer in waiting()))
-        if self.step == JOIN_STEP and len(node.record.members) == 1:
-            wait_until(lambda: any(peer.state in (NodeState.WAITING, NodeState.CAUGHT_UP) for peer in waiting()))
+        if self.step == JOIN_STEP:  # a node that has caught up enters the round of this step
+            wait_until(lambda: len(node._protocol.latest.members) > 1)
 
     def _record(self, node, step):
         tensors = node._loop.tensors()
