@@ -29,7 +29,8 @@ TASKS = [
 LOOPS = [
     JobCase("loop", "ddp", ("cuda", "cpu")),
     JobCase("loop", "ddp", ("cpu", LIKE_APPLE)),
-    JobCase("loop", DILOCO, ("cuda", LIKE_APPLE)),
+    # Without a codec, which may round the results of a fused and of a plain optimizer to different levels.
+    JobCase("loop", "diloco:period=4,delay=2", ("cuda", LIKE_APPLE)),
 ]
 SHARDED_REPLICAS = [
     JobCase("task", "parallel:dp_shard=2,replicate=ddp", ("cuda", "cpu")),
