@@ -1,7 +1,6 @@
 """Which files travel with a command."""
 
 import os
-import shutil
 import subprocess
 import time
 
@@ -13,7 +12,7 @@ from geartrain.elastic.credentials import create_credentials
 from geartrain.elastic.pool import selection as selection_module
 from geartrain.elastic.pool.selection import FileSelection
 
-needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+needs_git = pytest.mark.extended  # `make test` has only the standard programs
 
 
 @pytest.fixture
