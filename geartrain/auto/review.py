@@ -155,7 +155,8 @@ class JobReview:
         if has_new_members and limits.gradient_bytes > SMALL_GRADIENT_BYTES:
             return Decision(exchange=four_bits, reason="the links are not known to be fast")
         if exchange not in (rule.EXACT, four_bits):
-            return Decision(exchange=four_bits, reason="that suits these nodes and their data")
+            verb = "can" if four_bits == rule.LOOK_AHEAD else "cannot"
+            return Decision(exchange=four_bits, reason=f"these nodes {verb} exchange during the next step")
         if timing is None:
             return Decision()
         if four_bits != rule.EXACT:
