@@ -11,12 +11,9 @@ import multiprocessing
 import os
 import tempfile
 import time
-from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
-from multiprocessing.connection import wait
 from typing import Any
 
 import torch
@@ -97,41 +94,40 @@ def create_optimizer(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.AdamW(model.parameters(), fused=True)
 
 
-def _take_steps(model: nn.Module, optimizer: torch.optim.Optimizer, batch_sizes: Iterable[int]) -> list[float]:
-    """Return the time at which each step has ended."""
-    ends = []
-    for batch_size in batch_sizes:
-        optimizer.zero_grad()
-        model(torch.ones(batch_size, 1)).backward()
-        optimizer.step()
-        ends.append(time.monotonic())
-    return ends
-
-
-def _train(job: SleepingJob, rank: int, meeting_point: str) -> list[float]:
-    """Return the seconds of each step. The first includes the start of the job."""
+def _train(job: SleepingJob, rank: int, meeting_point: str, times: Tensor) -> None:
+    """Write this node's start, and the end of each step in which it takes part, into `times`."""
     torch.manual_seed(0)
     model: nn.Module = SleepingModel(job.millions, job.seconds)
     optimizer = create_optimizer(model)
-    start = time.monotonic()
+
+    def take_step(step: int, batch_size: int) -> None:
+        optimizer.zero_grad()
+        model(torch.ones(batch_size, 1)).backward()
+        optimizer.step()
+        times[1 + step] = time.monotonic()
+
+    times[0] = time.monotonic()
     if job.method == ALONE:
-        ends = _take_steps(model, optimizer, [BATCH] * job.steps)
+        for step in range(job.steps):
+            take_step(step, BATCH)
     elif job.method == TORCH_DDP:
         os.environ["GLOO_SOCKET_IFNAME"] = "wan"
         dist.init_process_group("gloo", init_method=f"file://{meeting_point}", rank=rank, world_size=job.num_nodes)
         model = DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
-        ends = _take_steps(model, optimizer, [BATCH // job.num_nodes] * job.steps)
+        for step in range(job.steps):
+            take_step(step, BATCH // job.num_nodes)
         dist.barrier()
     else:
         ctx = gt.init(join=meeting_point, main=rank == 0)
         with gt.attach(model, optimizer, strategy=job.method, ctx=ctx) as attached:
-            shares = (len(attached.share) for _ in attached.steps(job.steps, batch_size=BATCH))
-            ends = _take_steps(model, optimizer, shares)
-    return [end - begin for begin, end in pairwise([start, *ends])]
+            for step in attached.steps(job.steps, batch_size=BATCH):
+                take_step(step, len(attached.share))
 
 
 def run(job: SleepingJob) -> list[float]:
-    """Return the seconds of each step on the first node. An elastic job starts once all its nodes are there.
+    """Return the seconds of each step. The first includes the start, for which an elastic job waits for all its nodes.
+
+    A step ends when the last node has taken it. With look-ahead, the first node can be most of a step ahead.
 
     Raises:
         RuntimeError: If a node fails before the first one has finished.
@@ -139,7 +135,7 @@ def run(job: SleepingJob) -> list[float]:
     importlib.import_module("geartrain.elastic.node")  # once, instead of in each node
     preload_modules()
     context = multiprocessing.get_context("fork")
-    reader, writer = context.Pipe(duplex=False)
+    times = torch.zeros(job.num_nodes, 1 + job.steps, dtype=torch.float64).share_memory_()
     with ExitStack() as stack:
         wan = stack.enter_context(Wan())
         for rank in range(job.num_nodes):
@@ -153,9 +149,7 @@ def run(job: SleepingJob) -> list[float]:
         def run_node(rank: int) -> None:
             wan.enter(f"node-{rank}")
             logging.getLogger("geartrain").setLevel(logging.INFO if rank == 0 else logging.ERROR)
-            seconds = _train(job, rank, meeting_point)
-            if rank == 0:
-                writer.send(seconds)
+            _train(job, rank, meeting_point, times[rank])
 
         processes = [context.Process(target=run_node, args=(rank,)) for rank in range(job.num_nodes)]
         for process in processes:
@@ -163,7 +157,8 @@ def run(job: SleepingJob) -> list[float]:
             stack.callback(process.join)
             stack.callback(process.kill)
         deadline = time.monotonic() + _TIMEOUT_SECONDS
-        while not wait([reader], timeout=0.2):
+        while processes[0].exitcode != 0:
             if any(process.exitcode for process in processes) or time.monotonic() > deadline:
                 raise RuntimeError(f"{job} has failed or timed out")
-        return reader.recv()
+            time.sleep(0.2)
+    return times.amax(dim=0).diff().tolist()
