@@ -35,7 +35,7 @@ from geartrain.core.membership import DelayableMembership, Members
 
 
 @dataclass(eq=False, kw_only=True)
-class _Round:
+class _StepExchange:
     """The exchange of one step, from its start until it has been committed.
 
     Attributes:
@@ -67,7 +67,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
         self._task = BackgroundCollectives(
             ctx, ctx.workers, _unused, "commit", blocks_host=True, uses_device=not self._exchanges_copies
         )
-        self._round: _Round | None = None
+        self._round: _StepExchange | None = None
         self._loss_error: Tensor | None = None
         self._rejected_step: StepSettings | None = None
 
@@ -175,10 +175,10 @@ class ElasticLookAheadHooks(LookAheadHooks):
             flats = [flat.cpu() for flat in flats]
             loss_error = None if loss_error is None else loss_error.cpu()
         step.is_skipped = self._membership.is_skipped
-        self._round = _Round(step=step, flats=flats, weight=weight, loss_error=loss_error)
+        self._round = _StepExchange(step=step, flats=flats, weight=weight, loss_error=loss_error)
         self._send(self._round)
 
-    def _send(self, round_: _Round) -> None:
+    def _send(self, round_: _StepExchange) -> None:
         members = self._members
         if members.rejoined:
             round_.weight = 0.0
@@ -189,7 +189,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
         for index, flat in enumerate(round_.flats):
             self._reducer.start(index, flat, round_.weight, members)
 
-    def _wait_for_exchange(self, round_: _Round) -> bool:
+    def _wait_for_exchange(self, round_: _StepExchange) -> bool:
         if round_.has_succeeded is None:
             try:
                 self._reducer.wait()
@@ -199,7 +199,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
         return round_.has_succeeded
 
     def _acknowledge_in_task(
-        self, round_: _Round, acknowledge: Callable[[bool], None], group: dist.ProcessGroup
+        self, round_: _StepExchange, acknowledge: Callable[[bool], None], group: dist.ProcessGroup
     ) -> None:
         acknowledge(self._wait_for_exchange(round_))
 
@@ -215,7 +215,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
         self._finish_round(self._round)
         self._round = None
 
-    def _finish_round(self, round_: _Round) -> None:
+    def _finish_round(self, round_: _StepExchange) -> None:
         self._reducer.commit_round()
         self._membership.log_mean([parameter for layout in self._layouts for parameter in layout.parameters])
         round_.step.is_skipped = self._membership.is_skipped
