@@ -32,7 +32,7 @@ from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import is_builtin
-from geartrain.core.task.initial_model import free_initial_model, initial_model, kept_seed
+from geartrain.core.task.initial_model import PRETRAINED_MARK, free_initial_model, initial_model, kept_seed
 from geartrain.core.task.large_model import has_room_for_models, initial_state_dict
 
 _OVERWRITING_OPS = {"copy_", "fill_", "zero_"}
@@ -120,7 +120,7 @@ def find_rebuilt_parameters(task: Task, seed: int, *, lazy: bool = False) -> dic
     """
     if is_builtin(task) and not lazy:
         model = initial_model(task, seed)
-        if task.reads_frozen_weights_from_files(model):
+        if any(vars(module).get(PRETRAINED_MARK) for module in model.modules()):
             parameters = model.named_parameters(remove_duplicate=False)
             return {name: tensor_checksum(value) for name, value in parameters if not value.requires_grad}
         del model

@@ -281,10 +281,6 @@ class Strategy(ABC):
         """The granularity at which the strategy shards the optimizer, such as by tensor, or None if it does not."""
         return None
 
-    def min_host_bytes(self, parameters: Sequence[nn.Parameter], device_type: str) -> int:
-        """Return a lower bound on the host memory in which a worker keeps this strategy's state for `parameters`."""
-        return 0
-
     def check_task(self, task: Task, num_workers: int) -> None:
         """Raise `StrategyError` if this strategy cannot train `task` correctly. Called before any rank starts."""
         from geartrain.core.optim.shardability import check_optimizer_shardable

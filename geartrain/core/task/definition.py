@@ -436,13 +436,6 @@ class Task(CloudpickleMixin):
     def check_model(self) -> None:
         """Raise `TaskError` if the model does not fit the data. Called before workers start; the default accepts it."""
 
-    def reads_frozen_weights_from_files(self, model: nn.Module) -> bool:
-        """Return whether all frozen parameters of a new `model` are known to be the same in every build.
-
-        Checkpoints then leave them out. The default is False, for which geartrain finds out by building it again.
-        """
-        return False
-
     def schedule_steps(self) -> int | None:
         """Return the number of steps after which the learning-rate schedule ends, or None if that is not known.
 

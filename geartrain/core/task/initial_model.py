@@ -16,6 +16,9 @@ from torch import nn
 
 from geartrain.core.task.definition import Task, has_same_model
 
+PRETRAINED_MARK = "has_only_pretrained_weights"
+"""A built-in task sets this attribute of a module if all frozen weights of the model come from files."""
+
 
 @dataclass
 class _Slot:

@@ -277,6 +277,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
         return offload_bucket_numel(sum(parameter.numel() for parameter in parameters))
 
     def min_host_bytes(self, parameters: Sequence[nn.Parameter], device_type: str) -> int:
+        """Return a lower bound on the host memory in which a worker keeps its copies of `parameters`."""
         if device_type == "cuda" and self.bucket_numel(parameters) is None:
             return 0
         copies = 1 + (1 + self.keeps_snapshot) / self.fragments + self.exchange_options.exchange_parts.error_feedback

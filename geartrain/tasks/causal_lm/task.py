@@ -19,7 +19,7 @@ from geartrain.common.input_files import read_text, record_input_file
 from geartrain.common.parts import load_entry_point
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.definition import Task
-from geartrain.core.task.initial_model import initial_model, kept_seed
+from geartrain.core.task.initial_model import PRETRAINED_MARK, initial_model, kept_seed
 from geartrain.core.task.large_model import lazy_model, should_load_lazily
 from geartrain.tasks.causal_lm.documents import Document, load_documents
 from geartrain.tasks.causal_lm.packing import IGNORE_INDEX, PackedSequences, pack, separates_documents
@@ -221,9 +221,6 @@ class CausalLM(Task):
                 "give packing=false"
             )
 
-    def reads_frozen_weights_from_files(self, model: nn.Module) -> bool:
-        return any(vars(module).get("has_only_pretrained_weights") for module in model.modules())
-
     def schedule_steps(self) -> int | None:
         return self.decay_steps or None
 
@@ -266,7 +263,7 @@ class CausalLM(Task):
             model, info = self._from_pretrained(
                 "AutoModelForCausalLM", dtype=dtype, output_loading_info=True, **options
             )
-            vars(model)["has_only_pretrained_weights"] = not info["missing_keys"]  # those are initialized at random
+            vars(model)[PRETRAINED_MARK] = not info["missing_keys"]  # those are initialized at random
             prepare_quantized_layers(model)
         if getattr(model, "loss_type", None) is None:
             # Transformers infers it from the class name, and warns of older names such as GPT2LMHeadModel.

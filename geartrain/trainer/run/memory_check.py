@@ -62,7 +62,7 @@ def check_host_memory(
         capacity += weight_bytes
 
     parts = {}
-    if not is_alone:
+    if isinstance(strategy, LocalSGD) and not is_alone:
         parts[f"the state of {strategy.name}"] = strategy.min_host_bytes(trained, device)
     if device != "cuda":  # Apple's GPUs share the host's memory
         parts["weights"] = weight_bytes
