@@ -6,6 +6,7 @@ peak resident size between two sizes of the model, so that it leaves out what Py
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
 import os
 import resource
@@ -28,7 +29,6 @@ STRATEGIES = (
     "ddp:codec=int4,delay=1",
     "local_sgd:period=4",
     "local_sgd:period=4,fragments=4,split_tensors=true,delay=1,codec=int2",
-    "local_sgd:period=4,delay=1,codec=int2",
 )
 SIZES = (5_000_000, 30_000_000)
 STEPS = 6
@@ -51,6 +51,7 @@ class Heads(nn.Module):
 def peak_bytes_of_node(index: int, invite: str, folder: Path, strategy: str, numel: int) -> int:
     os.environ.update(GEARTRAIN_JOIN=invite, GEARTRAIN_MAIN=str(int(index == 0)))
     torch.set_num_threads(1)
+    logging.disable(logging.WARNING)
     task = gt.Task(
         model=lambda: Heads(numel),
         train_data=TensorDataset(torch.randn(STEPS * BATCH, WIDTH, generator=torch.Generator().manual_seed(0))),

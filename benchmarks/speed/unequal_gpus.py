@@ -5,6 +5,7 @@ The GPUs work through a queue, so a loop that timed its launches would give both
 
 from __future__ import annotations
 
+import importlib
 import logging
 import tempfile
 import time
@@ -15,7 +16,6 @@ import torch
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from tests.elastic import gpu_loops
 from tests.fake_cuda.processes import run_nodes_with_fake_gpus, with_fake_gpu
 
 SECONDS_PER_BATCH = (0.8, 2.4)
@@ -26,6 +26,8 @@ TARGET = 1.2
 
 def time_steps(loop: str, strategy: str | None, steps: int, index: int = 0) -> tuple[float, list[int]]:
     """Return the mean seconds of the last steps, and this node's share of each step."""
+    from tests.elastic import gpu_loops  # Lightning reads the machine's fonts when it is imported
+
     warnings.simplefilter("ignore")
     logging.disable(logging.WARNING)
     gpu_loops.set_speed(SECONDS_PER_BATCH[index])
@@ -43,6 +45,7 @@ def time_steps(loop: str, strategy: str | None, steps: int, index: int = 0) -> t
 
 
 def speedups(quick: bool) -> Outputs:
+    importlib.import_module("tests.elastic.gpu_loops")  # once, and before PyTorch is patched
     yield Header("loop", "fast GPU alone [s]", "both [s]", f"speedup (target: {TARGET})", "shares", "from step")
     for loop in ["attach"] if quick else ["attach", "Trainer", "Lightning"]:
         alone, _ = with_fake_gpu(partial(time_steps, loop, None, TIMED_STEPS + 3))
