@@ -99,7 +99,8 @@ class FileCache:
         self._send = send
         self._pending: dict[bytes, asyncio.Future[bytes]] = {}
         self._slots = asyncio.Semaphore(_PARALLEL_REQUESTS)
-        self._num_answers = 0
+        self._num_requests = 0
+        self._last_answered = 0  # the number of the newest request that has an answer
         folder.mkdir(exist_ok=True)
 
     def path(self, content: FileContent) -> Path:
@@ -131,7 +132,6 @@ class FileCache:
         request, _, data = answer.partition(b"\n")
         future = self._pending.get(request)
         if future is not None and not future.done():
-            self._num_answers += 1
             future.set_result(data)
 
     async def _fetch_file(self, name: str, content: FileContent) -> None:
@@ -165,15 +165,23 @@ class FileCache:
             future = asyncio.get_running_loop().create_future()
             self._pending[payload] = future
             try:
-                num_answers = None
                 while not future.done():
-                    if num_answers in (None, self._num_answers):  # while others arrive, this one is probably queued
-                        await self._send(payload)
-                    num_answers = self._num_answers
-                    await asyncio.wait([future], timeout=_RETRY_SECONDS)
+                    self._num_requests += 1
+                    serial = self._num_requests
+                    await self._send(payload)
+                    await self._wait_until_answered_or_lost(future, serial)
+                self._last_answered = max(self._last_answered, serial)
                 return bytes(future.result())
             finally:
                 del self._pending[payload]
+
+    async def _wait_until_answered_or_lost(self, future: asyncio.Future[bytes], serial: int) -> None:
+        """Answers come in order, so on a slow link a request is only queued while earlier ones are being answered."""
+        while not future.done():
+            before = self._last_answered
+            await asyncio.wait([future], timeout=_RETRY_SECONDS)
+            if not before < self._last_answered < serial:
+                return
 
 
 def unpack(manifest: Manifest, cache: FileCache, folder: Path) -> None:
