@@ -19,6 +19,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import tree_map
+from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.task.rng import fork_rng
 
 SampleOrder = list[Tensor]
@@ -234,9 +235,8 @@ class BatchSource:
 
     def stop_workers(self) -> None:
         """End the loader's processes. Left to the garbage collector, that would fail in the next forked process."""
-        iterator: Any = getattr(self._index_loader, "_iterator", None)
-        if iterator is not None:
-            iterator._shutdown_workers()
+        if self._index_loader is not None:
+            stop_persistent_workers(self._index_loader)
         self._index_loader = None
 
     def _new_loader(self, **options: Any) -> DataLoader[Any]:

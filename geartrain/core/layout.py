@@ -13,15 +13,13 @@ import numpy as np
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.module_patterns import matches_module
+from geartrain.core.options.choices import ActivationCheckpoint, FloatDtype, PipelineScheduleName
 from geartrain.core.splits import even_split_size
 
 MeshAxes = tuple[str, ...]
 """Names of mesh axes."""
 
-ActivationCheckpoint = Literal["none", "selective", "full"]
-PipelineScheduleName = Literal["gpipe", "1f1b", "interleaved", "zero_bubble"]
 ActivationExchange = Literal["gather", "broadcast", "interleave"]
-FloatDtype = Literal["fp32", "bf16", "fp16"]
 CollectiveKind = Literal["all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "reduce"]
 
 REPLICATE_AXES = ("dp_replicate",)

@@ -12,8 +12,8 @@ from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.options import Option, Placeholder
 from geartrain.core.framework import FrameworkSpec, parse_framework
 from geartrain.core.job_shape import JobShape
-from geartrain.core.layout import ActivationCheckpoint
 from geartrain.core.optim.optimizer_scope import OptimizerScope
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.core.options.fields import load_user_parts, validate_options
 from geartrain.core.options.formatting import format_strategy
 from geartrain.core.services import ServicePlacement

@@ -21,12 +21,6 @@ _FOUR_BIT_FRACTION = 4.25 / 32
 _FREE_PAUSE_SECONDS = 2.0  # the estimate of a shorter one is mostly noise
 _SMOOTHING_SECONDS = 10.0
 
-_SUSTAINED_STEPS = 10
-"""Other shares must promise a gain for this many steps in a row, since the speeds are noisy."""
-
-_URGENT_SPEEDUP = 2.0
-"""Noise does not explain this gain, and every step without it is expensive."""
-
 _DATASET_FIELD = re.compile(r"(length|checksum) of (the dataset|\w+_data)")
 
 
@@ -230,7 +224,8 @@ def balance_shares(record: JobRecord) -> JobRecord:
     if speedup < MIN_SPEEDUP:
         return record.replace(imbalanced_since=None)
     since = record.step if record.imbalanced_since is None else record.imbalanced_since
-    if speedup < _URGENT_SPEEDUP and record.step - since < _SUSTAINED_STEPS:
+    # Speeds are noisy, so wait until the old shares have cost one step: ten steps for 10 %, and none for a factor of 2.
+    if (speedup - 1) * max(1, record.step - since) < 1:
         return record.replace(imbalanced_since=since)
     prefetch_steps = max(member.prefetch_steps for member in record.members)
     first_step = record.open_step + prefetch_steps + 1 if prefetch_steps else record.open_step

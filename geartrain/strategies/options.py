@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.core.layout import ActivationCheckpoint, FloatDtype, PipelineScheduleName
+from geartrain.core.options.choices import ActivationCheckpoint, FloatDtype, PipelineScheduleName
 from geartrain.core.options.fields import Count, OptionGroup
 
 

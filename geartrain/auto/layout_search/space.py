@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geartrain.common.divisors import divisors
-from geartrain.core.layout import ActivationCheckpoint, PipelineScheduleName
+from geartrain.core.options.choices import ActivationCheckpoint, PipelineScheduleName
 from geartrain.core.strategy import Strategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 
 @dataclass(frozen=True)
@@ -93,3 +94,10 @@ class LoopCallHooks:
 
 def _as_list(parameters: Any) -> list[Tensor]:
     return [parameters] if isinstance(parameters, Tensor) else list(parameters)
+
+
+def stop_persistent_workers(loader: DataLoader[Any]) -> None:
+    """End the processes that `loader` keeps between epochs, if it has any."""
+    iterator: Any = loader._iterator
+    if iterator is not None:
+        iterator._shutdown_workers()

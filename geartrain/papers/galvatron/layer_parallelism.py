@@ -8,7 +8,8 @@ from statistics import mode
 from typing import Any
 
 from geartrain.common.module_patterns import format_module_pattern
-from geartrain.core.layout import ActivationCheckpoint, MeshAxes, exclude_axes
+from geartrain.core.layout import MeshAxes, exclude_axes
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.strategies.model_parallel.layout.options import factorize_mesh_axis
 from geartrain.strategies.model_parallel.parallel import Parallel
 

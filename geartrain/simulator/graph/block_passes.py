@@ -8,7 +8,8 @@ from functools import cached_property, lru_cache
 from itertools import groupby
 
 from geartrain.common.op_cost import EmbeddingLookup, OpCost, host_device_copy_cost
-from geartrain.core.layout import ActivationCheckpoint, BlockPlan, CollectiveKind, MeshAxes
+from geartrain.core.layout import BlockPlan, CollectiveKind, MeshAxes
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.simulator.compute.models import backward_op_cost, forward_op_cost
 from geartrain.simulator.graph.framework_profiles import FrameworkProfile
 from geartrain.simulator.graph.kernel_fusion import (

@@ -7,7 +7,8 @@ from functools import lru_cache
 from itertools import groupby
 
 from geartrain.core.framework import EAGER
-from geartrain.core.layout import ActivationCheckpoint, single_rank_layout
+from geartrain.core.layout import single_rank_layout
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.simulator.graph.block_passes import LayerRecomputation, plan_recomputation
 from geartrain.simulator.graph.partitioned_model import partition_workload
 from geartrain.simulator.workload.spec import Workload

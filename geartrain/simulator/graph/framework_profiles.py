@@ -17,7 +17,7 @@ from pydantic import ConfigDict, Field, with_config
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.input_files import read_toml, validate_data
 from geartrain.core.framework import FrameworkSpec, parse_framework
-from geartrain.core.layout import FloatDtype
+from geartrain.core.options.choices import FloatDtype
 from geartrain.simulator.workload.spec import Workload
 
 if TYPE_CHECKING:

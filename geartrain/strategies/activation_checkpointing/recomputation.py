@@ -15,9 +15,10 @@ from geartrain.common.compute_accounting import add_simulated_op_time, is_on_sim
 from geartrain.common.errors import StrategyError
 from geartrain.common.op_cost import host_device_copy_cost
 from geartrain.core.compilation import InnerForward
-from geartrain.core.layout import ActivationCheckpoint, ParallelLayout
+from geartrain.core.layout import ParallelLayout
 from geartrain.core.model.analysis.model_blocks import block_names
 from geartrain.core.model.side_effects import preserved_buffers
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.core.task.parameter_watch import guarded_recomputed_block
 
 _SELECTIVE_CHECKPOINT_SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]

@@ -12,9 +12,10 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import StrategyError
 from geartrain.core.context import Context
 from geartrain.core.hooks import StepHooks, TrainingLoop
-from geartrain.core.layout import ActivationCheckpoint, single_rank_layout
+from geartrain.core.layout import single_rank_layout
 from geartrain.core.model.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.core.optim.shardability import is_optimizer_shardable
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import Task
 from geartrain.core.task.rng import fork_rng

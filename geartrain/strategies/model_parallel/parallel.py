@@ -12,14 +12,8 @@ from typing import TYPE_CHECKING, Any
 from geartrain.common.errors import StrategyError
 from geartrain.core.framework import EAGER, FrameworkSpec
 from geartrain.core.job_shape import JobShape
-from geartrain.core.layout import (
-    BlockPlan,
-    CommOverlap,
-    MixedPrecision,
-    ParallelLayout,
-    PipelineScheduleName,
-    check_parallel_degrees,
-)
+from geartrain.core.layout import BlockPlan, CommOverlap, MixedPrecision, ParallelLayout, check_parallel_degrees
+from geartrain.core.options.choices import PipelineScheduleName
 from geartrain.core.options.fields import Count, Size
 from geartrain.core.options.formatting import unnest_options
 from geartrain.core.strategy import (

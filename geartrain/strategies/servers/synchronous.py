@@ -27,8 +27,8 @@ from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.gradients.sharded_optimizer import FlatShardOptimizer, sum_in_fixed_order
 from geartrain.core.gradients.buckets import Bucket, GradientBuckets, flatten_parameters
 from geartrain.core.gradients.task_backward import TaskBackward
-from geartrain.core.layout import ActivationCheckpoint
 from geartrain.core.optim.optimizer_step import reason_update_needs_all_gradients
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.core.strategy_api import Batches, Context, Service, StepResult, Task, Worker
 from geartrain.core.worker import FROZEN_ACCESS
 from geartrain.strategies.activation_checkpointing.worker import BlockCheckpointing

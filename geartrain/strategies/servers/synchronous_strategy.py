@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from geartrain.comm.exchange_options import CodecOptions
 from geartrain.common.errors import IncompatibleComponents
-from geartrain.core.layout import ActivationCheckpoint
+from geartrain.core.options.choices import ActivationCheckpoint
 from geartrain.core.options.fields import AccumulationOptions, Count
 from geartrain.core.strategy import OnResize, Strategy, TrainingEffect
 from geartrain.strategies.servers.partition import ServerPartition

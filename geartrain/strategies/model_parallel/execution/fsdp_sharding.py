@@ -32,9 +32,10 @@ from geartrain.common.torch_compat.modules import (
     reduce_missing_grads_as_zeros,
     run_fsdp_post_backward,
 )
-from geartrain.core.layout import BlockPlan, FloatDtype, MeshAxes, ParallelLayout, exclude_axes
+from geartrain.core.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.core.model.analysis.block_tracer import BlockCall, ForwardTrace
 from geartrain.core.model.analysis.model_blocks import find_blocks_without_tracing
+from geartrain.core.options.choices import FloatDtype
 from geartrain.core.task.lazy_storage import ParameterReplacer, WeightLoader
 from geartrain.core.task.parameter_watch import ParameterSlot, watch_gathered_parameters
 from geartrain.core.task.resident_memory import FreedMemoryCounter

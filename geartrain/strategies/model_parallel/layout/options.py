@@ -8,7 +8,8 @@ from typing import Any, get_args
 
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.common.option_strings import parse_key_values
-from geartrain.core.layout import ActivationCheckpoint, BlockPlan, MeshAxes
+from geartrain.core.layout import BlockPlan, MeshAxes
+from geartrain.core.options.choices import ActivationCheckpoint
 
 _SHARD_FIELDS = ("param_shard", "grad_shard", "optim_shard")
 

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.errors import StrategyError
-from geartrain.core.layout import PipelineScheduleName, schedule_accepts_microbatches
+from geartrain.core.layout import schedule_accepts_microbatches
+from geartrain.core.options.choices import PipelineScheduleName
 from geartrain.strategies.model_parallel.layout.pipeline_schedules import (
     ScheduleOp,
     gpipe_schedule,
