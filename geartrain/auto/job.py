@@ -46,6 +46,7 @@ class AutoJob:
         placement: All available workers. `auto` chooses their shares unless the cluster sets `batch_split`.
         task: None in a prediction and in a user's loop.
         steps: The length of the run, or None if it is not known.
+        is_real: Whether the run takes real time. A simulated one stands for a longer run.
         exact: Whether the weights must be those of `ddp`.
         has_fixed_layout: Whether each worker keeps its whole model and its micro-batches, as in a user's loop.
         keeps_all_nodes: Whether every worker must train.
@@ -62,6 +63,7 @@ class AutoJob:
     framework: FrameworkSpec | None = None
     task: Task | None = None
     steps: int | None = None
+    is_real: bool = False
     exact: bool = False
     has_fixed_layout: bool = False
     keeps_all_nodes: bool = False

@@ -129,6 +129,7 @@ class FixedLoopHooks(SwitchingHooks):
             batch=len(hardware.nodes),
             compute_model=compute_model,
             steps=self._remaining_steps,
+            is_real=not ctx.control_plane.has_virtual_clock,
             exact=self._exact,
             has_fixed_layout=True,
             keeps_all_nodes=True,

@@ -31,7 +31,6 @@ _RECENT_STEPS = 32
 _STEPS_TO_LEAVE = 2
 _STEPS_BETWEEN_TRIALS = 200  # a trial of exact gradients costs up to four steps
 _CHANGED_LINK_RATIO = 2.0
-_MIN_SAVED_SECONDS = 5.0  # in the rest of the job; less is no reason to give up exact gradients
 _GRADIENTS_IN_FREE_MEMORY = 6  # the gradients, two moments, the two copies of look-ahead, and a margin
 _ASSUMED_LATENCY = 0.25  # of a round, for the hint
 
@@ -241,7 +240,7 @@ class JobReview:
         is_link_cheap = timing.compute + timing.link <= rule.TOLERANCE * timing.compute
         reason = f"the link takes {format_time(timing.link)} in a step of {format_time(timing.step)}"
         if exchange == rule.EXACT:
-            if is_link_cheap or _remaining_steps(record) * timing.link < _MIN_SAVED_SECONDS:
+            if is_link_cheap or _remaining_steps(record) * timing.link < rule.MIN_SAVED_SECONDS:
                 return Decision()
             tried = self._timings.get(four_bits)
             if tried is not None and not _estimate(record, four_bits, tried).beats(timing.step):

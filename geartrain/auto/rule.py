@@ -27,6 +27,9 @@ TOLERANCE = 1.1
 MIN_GAIN = 1.25
 """How many times as fast a choice must be that restricts the user's code, or one that is only suggested."""
 
+MIN_SAVED_SECONDS = 5.0
+"""A real run does not give up exact gradients to save less than this in all."""
+
 # Small transformers and CNNs needed up to 1.02, 1.06 and 1.14 times the steps with look-ahead on 2, 4 and 16 replicas.
 _BLOCKING_EXTRA_STEPS = 0.01
 _LOOK_AHEAD_EXTRA_STEPS_PER_DOUBLING = 0.03

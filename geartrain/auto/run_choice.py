@@ -252,6 +252,7 @@ class _Chooser:
             compute_model=compute_model,
             task=self.request.task if is_trained else None,
             steps=steps if is_trained else None,  # the steps of a workload stand for a long run
+            is_real=self.request.run.engine == "real",
             exact=self.auto.exact,
             disk_by_rank=self.request.disks.leader_by_rank,
             keeps_all_nodes=self.request.checkpoint is not None,

@@ -46,7 +46,12 @@ class AutoSearch:
             if self._subsets.ideal_step_time(ranks) < time_to_beat:
                 for search in self._searches_on(ranks):
                     candidates += search.four_bits(time_to_beat)
-        return _apply_rule(candidates)
+        best = _apply_rule(candidates)
+        exact = self.best_exact()
+        saved_seconds = (exact.time_to_quality - best.time_to_quality) * (self._job.steps or math.inf)
+        if self._job.is_real and saved_seconds < rule.MIN_SAVED_SECONDS:
+            return exact
+        return best
 
     def suggest_local_steps(self, best: AutoCandidate) -> LocalSteps | None:
         """Return a setting of `local_sgd` on all workers that would be much faster than `best`, if there is one."""

@@ -40,6 +40,11 @@ def test_the_link_decides():
     assert choose(job_of(THIN, exact=True)).strategy.effect == "exact"
 
 
+def test_a_real_run_that_could_save_only_seconds_stays_exact():
+    assert choose(job_of(SLOW, is_real=True, steps=10)).strategy.effect == "exact"
+    assert choose(job_of(SLOW, is_real=True, steps=1000)).strategy.codec == "int4"
+
+
 def test_local_steps_are_only_a_hint_that_takes_the_time_it_states():
     job = jobs.job_of(with_device(cpu_cluster(1, "40 kbit/s", "5 ms"), flops={"fp32": "0.02 GFLOP/s"}), steps=2000)
     choice = choose(job)
