@@ -6,7 +6,7 @@ from statistics import geometric_mean
 from geartrain.common.number_format import format_number
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard
 from geartrain.papers.shared.leaderboard.jobs import JOBS, SEEDS, Job, TrainedJob
-from geartrain.papers.shared.leaderboard.method import ONE_WORKER, RankedMethod
+from geartrain.papers.shared.leaderboard.method import LOOK_AHEAD, ONE_WORKER, RankedMethod
 from geartrain.papers.shared.leaderboard.speedups import cell_text, format_speedup
 from geartrain.papers.standings import recorded_leaderboard
 from geartrain.strategies import parse
@@ -14,15 +14,16 @@ from tests.docs.markdown import generated_block, markdown_table
 from tests.strategy_docs import url_of
 
 GUIDE = {
-    "auto": "you are unsure. It measures your machines and chooses.",
+    "auto": "you are unsure. It measures your machines and chooses, and never takes local steps.",
     "ddp": "the model fits on each device, and the links are fast. If speeds differ, add `--batch-split speed`.",
+    LOOK_AHEAD.space: "the links are slow. This is look-ahead: it sends four bits, during the next step.",
     "single": "the links are very slow. Check it first, because one worker often beats exact training on several.",
     "fsdp": "the training state does not fit on one device, and the links are fast.",
     "pipeline": "a large transformer has to cross slower links, or does not fit.",
     "spp": "gradients are large and activations small. It plans a pipeline for your model and links.",
     "stanza": "a CNN has most of its weights in dense layers, like VGG, and the links are slow.",
     "table_wise": "the model consists mostly of embedding tables.",
-    "local_sgd": "the links are too slow for any exact method. Add a codec and a delay, and check the quality.",
+    "local_sgd": "the links are too slow even for look-ahead. `auto` prints a setting, and its cost in quality.",
     "cached_gear": "an item encoder takes most of a recommender's step. It costs quality; try a frozen encoder first.",
 }
 
@@ -31,7 +32,8 @@ INTRODUCTION = """\
 
 ## Which strategy to use
 
-These ten cover most jobs. The last two change what is learned, and [`auto`](../train/auto.md) may on slow links.
+These eleven cover most jobs. The last two train a worse model in the same steps. Look-ahead, which
+[`auto`](../train/auto.md) takes on slow links, needs a few percent more steps.
 The others give the same weights as one process."""
 
 LEGEND = f"""\
@@ -52,13 +54,15 @@ METHOD = """\
 links of 10 Gbit/s, and the same with one CPU three times slower. The models
 are small, so what carries over to yours is the ratio of communication to compute.
 
-`ddp default` and `auto` run as users get them, with the task's batch size and learning rate. All other methods are
+`ddp default` and `auto` run as users get them, with the task's batch size and learning rate. So does
+`local_sgd as hinted`, the setting that `auto` suggests on thin links; a dash means that it suggests none.
+All other methods are
 tuned for each network, on a separate seed. The search doubles and halves the learning rate, the batch size and options
 such as the period, until no neighboring setting is faster within the job's steps. For methods that change learning,
 a neighbor must gain 5 %, and a synchronous one is skipped if it would lose even with the steps of tuned exact training,
 unless the method has needed fewer. If a reported seed misses the target, up to two more settings are tried.
 Predictions choose the options of exact methods. Data-parallel workers get equal
-batches, except in `ddp by speed` and `auto`.
+batches, except in `ddp by speed`, `auto` and its hint.
 
 Speedups are geometric means, paired by seed, with Student's t intervals. They exclude the noise of tuning, so
 [race close methods](../research/search.md) on your own job. Exact methods share their trainings, so they have
@@ -90,7 +94,9 @@ def generate_page() -> str:
     parts = []
     for job in JOBS:
         parts += job_section(board, job)
-    rows = [[f"[`{name}`]({url_of(name, 'reference')})", text] for name, text in GUIDE.items()]
+    rows = []
+    for strategy, text in GUIDE.items():
+        rows.append([f"[<code>{breakable(strategy)}</code>]({url_of(parse(strategy).name, 'reference')})", text])
     guide = markdown_table(["use", "when"], rows)
     return "\n\n".join([INTRODUCTION, guide, LEGEND, generated_block("\n\n".join(parts)), METHOD])
 

@@ -64,6 +64,16 @@ class MeasuredSteps:
     simulated: Mapping[str, float]
 
     @property
+    def method(self) -> str:
+        """The label of the paper's method."""
+        return next(iter(self.setting.methods))
+
+    @property
+    def alternative(self) -> str:
+        """The label of the nearest simple method."""
+        return list(self.setting.methods)[2]
+
+    @property
     def baseline(self) -> str:
         """The label of the paper's baseline."""
         return list(self.setting.methods)[1]
@@ -81,3 +91,9 @@ class MeasuredSteps:
 def read_setting(folder: Path) -> ScaleModel:
     """Read the scale model of the paper in `folder`."""
     return TypeAdapter(ScaleModel).validate_python(tomlkit.parse((folder / SETTING_FILE).read_bytes()).unwrap())
+
+
+def read_measurement(folder: Path) -> MeasuredSteps | None:
+    """Read the recorded times of the paper in `folder`, if it has any."""
+    path = folder / RECORD_FILE
+    return TypeAdapter(MeasuredSteps).validate_json(path.read_bytes()) if path.is_file() else None

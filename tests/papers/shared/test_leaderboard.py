@@ -18,9 +18,11 @@ from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard
 from geartrain.papers.shared.leaderboard.jobs import CPU_NETWORKS, JOBS, PREDICTED_JOBS, SEEDS, TRAINED_JOBS, TrainedJob
 from geartrain.papers.shared.leaderboard.method import (
     AUTO,
+    AUTO_HINT,
     DDP,
     DEFAULT_DDP,
     FSDP,
+    LOOK_AHEAD,
     PIPELINE,
     TABLE_WISE,
     TUNED_DDP,
@@ -63,6 +65,19 @@ def test_neighbors_double_and_halve_integers_and_swap_alternatives():
     neighbors = map(parse, method.neighbors("local_sgd:period=64,codec=none,delay=0"))
     values = {(each.period, each.codec, each.delay) for each in neighbors}
     assert values == {(128, "none", 0), (32, "none", 0), (64, "int8", 0), (64, "none", 32)}
+
+
+def test_tuning_keeps_the_delay_of_look_ahead():
+    assert LOOK_AHEAD.neighbors(LOOK_AHEAD.space) == []
+
+
+@pytest.mark.extended
+def test_the_hinted_row_runs_what_auto_prints_and_is_empty_without_a_hint():
+    recorded = BOARD.measurement(AUTO_HINT, CNN, SLOW)
+    assert parse(recorded.strategy).name == "local_sgd"
+    assert _first_steps(AUTO, CNN, SLOW).choice["Hint"].startswith(f"{recorded.strategy} ")
+    assert (recorded.batch, recorded.lr_scale) == (CNN.batch, 1)
+    assert CellTrainer(AUTO_HINT, CNN, FAST, None, {}).measure(Measurement()).failure
 
 
 def test_the_interval_is_that_of_a_paired_t_test():

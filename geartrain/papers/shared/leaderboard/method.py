@@ -22,6 +22,7 @@ class RankedMethod:
         batch_split: See `geartrain.Run`. None leaves it to the strategy.
         is_tuned: If False, it trains as written, with the task's own batch size and learning rate.
         families: The kinds of model for which it has a row.
+        fixed_options: The integer options that define the method, and that tuning must not change.
     """
 
     name: str
@@ -29,6 +30,7 @@ class RankedMethod:
     batch_split: str | None = "equal"
     is_tuned: bool = True
     families: tuple[ModelFamily, ...] = field(default=DENSE_FAMILIES, repr=False, compare=False)
+    fixed_options: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     @staticmethod
     def of(space: str, families: tuple[ModelFamily, ...] = DENSE_FAMILIES) -> RankedMethod:
@@ -59,7 +61,7 @@ class RankedMethod:
         found = []
         for option, text in alternatives.items():
             values = text.split("|")
-            if text.isdigit():
+            if text.isdigit() and option not in self.fixed_options:
                 number = int(current[option])
                 half_period = int(current.get("period", 0)) // 2  # A delay of one step would gain too little to win.
                 values = [str(2 * number or half_period or 1), str(number // 2)]
@@ -74,6 +76,10 @@ class RankedMethod:
 TUNED_DDP = RankedMethod("ddp tuned", "ddp")
 DEFAULT_DDP = RankedMethod("ddp default", "ddp", is_tuned=False)
 AUTO = RankedMethod("auto", "auto", batch_split=None, is_tuned=False)
+AUTO_HINT = RankedMethod("local_sgd as hinted", "local_sgd", batch_split=None, is_tuned=False)
+"""The setting that `auto` suggests on each network. See `runs.first_strategy`."""
+
+LOOK_AHEAD = RankedMethod("look-ahead", "ddp:delay=1,codec=int4", fixed_options=("delay",))
 ONE_WORKER = RankedMethod.of("single:num_microbatches=1|16", get_args(ModelFamily))
 
 TRAINED_METHODS = (
@@ -82,6 +88,8 @@ TRAINED_METHODS = (
     TUNED_DDP,
     RankedMethod("ddp by speed", "ddp", batch_split="speed"),
     AUTO,
+    AUTO_HINT,
+    LOOK_AHEAD,
     RankedMethod.of("local_sgd:period=8,codec=int8|none|int4,delay=2"),
     RankedMethod.of("diloco:period=10"),
     RankedMethod.of("dpsgd:period=4"),

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 
+from geartrain.auto.local_steps import LocalSteps
 from geartrain.common.errors import ConfigurationError
 from geartrain.compare.single_run import execute_run
 from geartrain.core.results.run_result import RunResult
 from geartrain.papers.shared.fingerprint import option_values, run_values, strategy_fingerprint, task_values
 from geartrain.papers.shared.leaderboard.jobs import NamedNetwork, TrainedJob
-from geartrain.papers.shared.leaderboard.method import DEFAULT_DDP, RankedMethod
+from geartrain.papers.shared.leaderboard.method import AUTO, AUTO_HINT, DEFAULT_DDP, RankedMethod
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.runs.run import Run
 from geartrain.strategies import parse
@@ -18,6 +19,7 @@ from geartrain.trainer.run.arguments import resolve_task
 from geartrain.trainer.run.options import RunOptions
 
 _FINGERPRINT_STEPS = 2
+_HINT_IN_A_TINY_TRAINING = LocalSteps(fragments=2, delay=1, replicas=2, step_time=1.0).strategy
 
 _tiny_fingerprint = cache(strategy_fingerprint)
 
@@ -43,6 +45,14 @@ def make_run(method: RankedMethod, job: TrainedJob, network: NamedNetwork, setti
     )
 
 
+def first_strategy(method: RankedMethod, job: TrainedJob, network: NamedNetwork) -> str | None:
+    """Return the strategy that a method runs without tuning. For `AUTO_HINT`, None if `auto` gives no hint."""
+    if method != AUTO_HINT:
+        return method.variants()[0]
+    hint = _first_steps(AUTO, job, network).choice.get("Hint")
+    return None if hint is None else hint.split()[0]
+
+
 def timing_options(job: TrainedJob, strategy: str, steps: int) -> RunOptions:
     """Return the options for a few steps after a strategy's warm-up. `auto` still chooses for the whole job."""
     warmup = CostModel.of(parse(strategy)).warmup_steps
@@ -60,6 +70,9 @@ def job_fingerprint(job: TrainedJob) -> dict[str, float]:
 @cache
 def method_fingerprint(method: RankedMethod, job: TrainedJob) -> dict[str, float]:
     """Return the behavior of a method in a tiny training. An exact one, which may refuse that, is timed on the job."""
+    if method == AUTO_HINT:
+        hints = {f"hint {first_strategy(method, job, network)}, {network.name}": 1.0 for network in job.networks}
+        return hints | _tiny_fingerprint(_HINT_IN_A_TINY_TRAINING)
     name = method.variants()[0]
     strategy = parse(name)
     if strategy.effect == "chosen":

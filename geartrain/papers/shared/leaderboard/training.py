@@ -28,6 +28,7 @@ from geartrain.papers.shared.leaderboard.predictions import fastest_variant
 from geartrain.papers.shared.leaderboard.record import Measurement
 from geartrain.papers.shared.leaderboard.runs import (
     Setting,
+    first_strategy,
     job_fingerprint,
     make_run,
     method_fingerprint,
@@ -65,7 +66,10 @@ class CellTrainer:
 
     def measure(self, earlier: Measurement) -> Measurement:
         """Return the cell's result. Tuning starts from the setting of `earlier`, if it has one."""
-        start = Setting(self.method.variants()[0], self.job.batch)
+        strategy = first_strategy(self.method, self.job, self.network)
+        if strategy is None:
+            return Measurement(failure="auto gives no hint")
+        start = Setting(strategy, self.job.batch)
         if self.method.is_tuned and earlier.strategy:
             strategy = start.strategy if self._is_exact else earlier.strategy
             start = Setting(strategy, earlier.batch, earlier.lr_scale)
