@@ -10,6 +10,8 @@ NEWEST_PYTEST := .venv-newest/bin/python -m pytest
 # Most installed modules are never imported, so Python compiles them on first use instead.
 INSTALL := -m pip install -qq --no-compile -c constraints.txt
 REQUIREMENTS := pyproject.toml constraints.txt
+COPY_SERVER := import shutil; from geartrain.elastic import nats_program; \
+  shutil.copy(nats_program.install_nats_server(), "$(BIN)")
 
 # Tests start hundreds of processes, each of which would otherwise compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -42,7 +44,7 @@ SOAK_OPTIONS = --part '$(PART)' --passed-file $(SOAK_FILE)
 .NOTPARALLEL:
 
 help:
-	@echo "make demo         train a model, use it, and compare four methods, in 30 to 90 seconds"
+	@echo "make demo         train alone and on two nodes, and compare four methods, in about three minutes"
 	@echo "make test         lint, then run the quick tests of every package"
 	@echo "make test-part    run every test of PART=diloco or PART=checkpoint, also slow ones"
 	@echo "make test-all     what CI runs: also longer tests, datasets, browser and the newest PyTorch"
@@ -61,6 +63,8 @@ help:
 	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	@$(BIN)/python $(INSTALL) -e . '$(TORCH)'
 	@$(BIN)/python -c "import torch._dynamo"
+	@# The demo's server. If this fails, the demo tries again and says why; `make test` does not need it.
+	@XDG_CACHE_HOME="$$PWD/.venv/cache" $(BIN)/python -c '$(COPY_SERVER)' 2>/dev/null || true
 	@touch $@
 
 .venv/.dev: .venv/.base
@@ -164,7 +168,7 @@ leaderboard: .venv/.dev
 	$(BIN)/python -m tests.leaderboard_records $(NAMES)
 
 demo: .venv/.base
-	@$(BIN)/python examples/demo.py
+	@$(BIN)/python -m benchmarks.demo
 
 # PyTorch and the packages that it pins are left out, so that TORCH can select any supported release.
 constraints: .venv/.all .venv-newest/.all
