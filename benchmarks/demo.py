@@ -43,7 +43,7 @@ JOB = ["char_lm.py", "train.txt", "held-out.txt"]
 GEARTRAIN = [sys.executable, "-m", "geartrain"]
 
 SECONDS_ALONE = 70
-MIN_STEPS = 16
+MIN_STEPS = 12
 KILL_FRACTION = 0.4  # of the steps
 HELD_OUT_BYTES = 20_000
 PROMPTS = ("def __in", "raise Val", "if not isin", "except Attr", "if x is not N", "os.path.jo")

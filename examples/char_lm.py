@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 import geartrain as gt  # 1
 
 EPOCHS = 2
-BATCH_SIZE = 64
-SEQ_LEN = 64
+BATCH_SIZE = 256
+SEQ_LEN = 48
 
 
 class CharLM(nn.Module):
