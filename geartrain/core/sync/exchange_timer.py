@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import nn
 
-from geartrain.common.terminal_text import wrap_text
 from geartrain.core.clock import Stopwatch
 from geartrain.core.context import Context
 
@@ -95,4 +94,4 @@ class ExchangeTimer:
             self._is_done = True
             text = self._get_hint(split)
             if text is not None:
-                logger.warning("%s", wrap_text(text, "note: "))
+                logger.warning("note: %s", text)
