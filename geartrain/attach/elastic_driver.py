@@ -569,7 +569,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         if self.node.failure is not None:
             raise RunError(f"this node has left the job after step {self.step}: {self.node.failure}", step=self.step)
         if self._has_sigterm or self.node.is_main:
-            logger.warning("This node has left the job after step %d, because it received SIGTERM", self.step)
+            event = "The job has stopped" if self.node.is_main else "This node has left the job"
+            logger.warning("%s after step %d, because it received SIGTERM", event, self.step)
             raise SystemExit(_EXIT_AFTER_SIGTERM)
         logger.warning("This node has left the job after step %d, so its model is not the final one", self.step)
 

@@ -148,9 +148,16 @@ class AdaptiveHooks(SwitchingHooks):
         change = StrategyChange(
             step=step, strategy=str(strategy), effect=strategy.effect, reason=reason or "the nodes have changed"
         )
+        is_first_inexact = change.effect != "exact" and all(earlier.effect == "exact" for earlier in self._changes)
         self._changes.append(change)
-        if reason and self._rank == 0:
-            logger.warning("From step %d on, the job uses %s, because %s", step + 1, strategy, reason)
+        if self._rank > 0:
+            return
+        if reason or is_first_inexact:
+            logger.warning("From step %d on, the job uses %s, because %s", step + 1, strategy, change.reason)
+        if is_first_inexact:
+            logger.warning(
+                "Four-bit gradients may need a few percent more steps for the same loss; auto:exact=true avoids them"
+            )
 
     def _weight_versions(self) -> list[int]:
         return [tensor_version(parameter) for parameter in self._parameters]

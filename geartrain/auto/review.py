@@ -318,7 +318,7 @@ class JobReview:
         )
         if suggestion is not None:
             self._has_hinted = True
-            logger.warning("Hint: the strategy %s", suggestion)
+            logger.warning("Hint: a step takes %s. The strategy %s", format_time(timing.step), suggestion)
 
 
 def _exchange_while_alone(record: JobRecord, limits: Limits) -> Strategy:

@@ -230,7 +230,7 @@ async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConn
         if "authorization violation" in str(error).lower():
             raise InviteRevokedError(
                 f"the server at {address} refused the invite of {invite.user}; it may have been revoked\n"
-                f"  get a new one with `geartrain invite {invite.user}` on that machine"
+                f"  get a new one with `geartrain invite {invite.user}` on the server's machine"
             ) from None
         raise ConnectionError(f"cannot reach the server at {address}: {str(error) or 'no answer'}") from error
     finally:

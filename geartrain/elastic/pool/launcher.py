@@ -161,6 +161,8 @@ class Launcher:
             self._remember_outputs()
             if result is not None and code == 0:
                 self._say(result)
+            elif result is not None:
+                self._say("the job has stopped; `geartrain run --resume` continues from its last checkpoint")
             return code
         finally:
             for task in tasks:
