@@ -1,5 +1,6 @@
 """Elastic jobs on GPUs that work through a queue: shares, waits of the host, and the threads that use the device."""
 
+import importlib
 import time
 
 import pytest
@@ -8,8 +9,6 @@ import geartrain as gt
 from geartrain.common import devices
 from geartrain.common.errors import ConfigurationError
 from geartrain.elastic import replay
-from tests.elastic import gpu_loops
-from tests.elastic.gpu_loops import BATCH, LOOPS
 from tests.fake_cuda import activity, streams
 from tests.fake_cuda.processes import run_nodes_with_fake_gpus, with_fake_gpu
 from tests.job_server import start_server
@@ -29,21 +28,27 @@ MAX_SYNCHRONIZATIONS = 3
 LOOK_AHEAD = "ddp:codec=int4,delay=1"
 
 
+@pytest.fixture
+def gpu_loops():
+    """Lightning and Transformers are slow to import, and read the system's fonts, so not while tests are collected."""
+    return importlib.import_module("tests.elastic.gpu_loops")
+
+
 def run_job(folder, node, min_nodes=2):
     with start_server(folder / "server", min_nodes=min_nodes) as server:
         return run_nodes_with_fake_gpus(node, server.invite.encode())
 
 
-@pytest.mark.parametrize("loop", LOOPS)
-def test_shares_follow_the_speed_of_the_gpus(loop, tmp_path):
+@pytest.mark.parametrize("loop", ["attach", "train", "Trainer", "Lightning"])
+def test_shares_follow_the_speed_of_the_gpus(loop, gpu_loops, tmp_path):
     def node(index):
         streams.stop_host_time()
         gpu_loops.set_speed(seconds_per_batch=[1, 3][index])
         sizes = []
-        LOOPS[loop]("auto", STEPS, sizes.append)
+        gpu_loops.LOOPS[loop]("auto", STEPS, sizes.append)
         return sizes[-1]
 
-    assert run_job(tmp_path, node) == [BATCH * 3 // 4, BATCH // 4]
+    assert run_job(tmp_path, node) == [gpu_loops.BATCH * 3 // 4, gpu_loops.BATCH // 4]
 
 
 @pytest.mark.parametrize(
@@ -58,11 +63,13 @@ def test_shares_follow_the_speed_of_the_gpus(loop, tmp_path):
         ("Lightning", "auto", {}),
     ],
 )
-def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, tmp_path):
+def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, gpu_loops, tmp_path):
     def node(index):
         counts = []
         with activity.recording() as recorded:
-            LOOPS[loop](strategy, STEPS, lambda size: counts.append(len(recorded.synchronizations)), **options)
+            gpu_loops.LOOPS[loop](
+                strategy, STEPS, lambda size: counts.append(len(recorded.synchronizations)), **options
+            )
         return recorded.synchronizations[counts[-6] : counts[-2]]
 
     for places in run_job(tmp_path, node):
@@ -75,7 +82,7 @@ def imitate_apple_gpu():
 
 
 @pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD, "diloco:period=4,codec=int8,delay=2"])
-def test_only_the_training_thread_uses_an_apple_gpu(strategy, tmp_path):
+def test_only_the_training_thread_uses_an_apple_gpu(strategy, gpu_loops, tmp_path):
     """The main node saves checkpoints, and sends its state to a node that joins late."""
     has_begun = tmp_path / "begun"
 
@@ -86,7 +93,7 @@ def test_only_the_training_thread_uses_an_apple_gpu(strategy, tmp_path):
 
         def on_forward(size):
             sizes.append(size)
-            if index == 0 and len(sizes) > 2 and min(sizes) == BATCH:  # it is still alone
+            if index == 0 and len(sizes) > 2 and min(sizes) == gpu_loops.BATCH:  # it is still alone
                 has_begun.touch()
                 time.sleep(0.02 * len(sizes))
 

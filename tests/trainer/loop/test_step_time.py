@@ -10,6 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from geartrain.core.clock import Stopwatch
 from geartrain.core.task.rng import peek_random_numbers
 from geartrain.simulator.cluster import NodeOverride, Overrides
 from geartrain.simulator.cluster.files import load_cluster
@@ -45,8 +46,9 @@ def test_all_workers_get_the_same_times_and_keep_their_random_numbers():
 @pytest.mark.parametrize("step_seconds", [0.25, 8.0])
 def test_a_long_warm_up_does_not_count(step_seconds):
     calls = []
-    clock = SimpleNamespace(now=lambda: sum(calls))
-    ctx = SimpleNamespace(clock=clock, control_plane=SimpleNamespace(has_virtual_clock=False))
+    ctx = SimpleNamespace(
+        stopwatch=lambda: Stopwatch(lambda: sum(calls)), control_plane=SimpleNamespace(has_virtual_clock=False)
+    )
 
     def step():
         calls.append(step_seconds if calls else 60.0)
