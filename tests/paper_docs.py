@@ -6,9 +6,10 @@ from typing import get_args
 from geartrain.papers.catalog import recorded_papers
 from geartrain.papers.readme import read_readme
 from geartrain.papers.result import Reproduction
-from geartrain.papers.shared.estimates import PaperEstimate
+from geartrain.papers.shared.estimates import PaperEstimate, amount
 from geartrain.papers.shared.findings import ResultTable, Topic
 from geartrain.papers.shared.intervals import CONFIDENCE
+from geartrain.papers.shared.measurement import MeasuredSteps
 from tests import leaderboard_docs, strategy_docs
 from tests.docs.markdown import generated_block, markdown_table
 
@@ -30,7 +31,9 @@ Nothing ran on a GPU, and our tasks are small, so a difference does not refute a
 
 - **Measured:** counted or timed in real training.
 - **Simulated:** real training gives the steps, and the simulator gives their time.
-- **Predicted:** it follows from our own cost model. Nothing is trained for it, or formulas give the step time."""
+- **Predicted:** it follows from our own cost model. Nothing is trained for it, or formulas give the step time.
+
+Twelve claims about overlap and traffic have a second row, which is [measured on real processes](#scale-models)."""
 
 METHOD = f"""\
 ## How we test a paper
@@ -55,7 +58,20 @@ We chose most headline quantities after the experiments had run. Where a method 
 recorded learning rate, and keep the results of unchanged baselines. Each record holds a fingerprint of the behavior of
 its methods and its experiment, which a test recomputes.
 
-geartrain also has [strategies from other papers](strategies/index.md), such as FSDP, DiLoCo and PowerSGD."""
+geartrain also has [strategies from other papers](strategies/index.md), such as FSDP, DiLoCo and PowerSGD.
+
+### Scale models
+
+A scale model is a small job with the paper's ratio of communication to compute, which we fixed before it ran. Four or
+eight real processes train up to 1 MB of linear layers, over
+[emulated links](../research/describe-a-cluster.md#emulate-it). The layers compute,
+and then sleep until a slow device would have finished. Each method runs three times. This tests whether our code hides
+or saves the traffic that the paper describes. It does not test learning, the latency of many workers, or the overheads
+of the paper's frameworks. `reproduce` prints the recorded value. To measure again, run this in a checkout:
+
+```bash
+python -m tests.paper_measurements dear
+```"""
 
 ROW_HEADERS = ["ours", "the paper's", "simple baseline"]
 
@@ -78,13 +94,17 @@ def overview_page() -> str:
     parts = []
     for heading, group in groups.items():
         if group:
-            rows = [index_row(result) for result in group]
+            rows = []
+            for result in group:
+                rows += [index_row(result), *measured_rows(result)]
             parts += [f"## {heading}", results_table(["paper and quantity", *ROW_HEADERS], rows)]
     parts += ["## Surveys and studies", "These report trends, so we show a figure instead of one number."]
     for result in results:
         if result not in methods:
             claim = f"**Claim:** {result.paper.claim} Our figure is {result.findings.basis}."
             parts += [f"### {page_link(result)}", with_small_print(claim, sources(result))]
+            if result.measured_steps:
+                parts.append(results_table(["quantity", *ROW_HEADERS], measured_rows(result)))
             parts.append(f"<!-- figure: {result.name} -->")
     return "\n\n".join([INTRODUCTION, generated_block("\n\n".join(parts)), METHOD])
 
@@ -134,14 +154,56 @@ def index_row(result: Reproduction) -> list[str]:
     return [with_small_print(subject, sources(result)), *row_cells(result)]
 
 
+def measured_rows(result: Reproduction) -> list[list[str]]:
+    """Return the row of the paper's scale model, if it has one."""
+    steps = result.measured_steps
+    if steps is None:
+        return []
+    ours = steps.speedup(steps.method)
+    simple = steps.speedup(steps.alternative)
+    simulated = f"Our simulator gives {steps.simulated_speedup(steps.method).value_text}."
+    row = [
+        with_small_print(f"{ours.name}, for a scale model on real processes", simulated),
+        with_small_print(f"**{ours.value_text}**", ours.interval_text, "measured"),
+        ours.published_text,
+        with_small_print(simple.value_text, simple.interval_text, steps.alternative),
+    ]
+    return [row]
+
+
+def scale_model_section(steps: MeasuredSteps) -> list[str]:
+    setting = steps.setting
+    text = (
+        f"{setting.workers} processes train a [scale model](../papers.md#scale-models), whose all-reduce takes "
+        f"{setting.ratio:g} times as long as its compute. {setting.source}"
+    )
+    rows = []
+    for label, runs in steps.measured.items():
+        measured = amount(label, [1e3 * seconds for seconds in runs])
+        interval = measured.interval
+        rows.append(
+            [
+                with_small_print(label, f"<code>{leaderboard_docs.breakable(setting.methods[label])}</code>"),
+                with_small_print(f"{interval.estimate:,.0f}", f"CI {interval.low:,.0f} to {interval.high:,.0f}"),
+                f"{1e3 * steps.simulated[label]:,.0f}",
+                f"{1e3 * steps.simulated[label] / interval.estimate - 1:+.0%}",
+            ]
+        )
+    return [text, markdown_table(["method", "measured step [ms]", "simulated [ms]", "error"], rows)]
+
+
 def evidence_section(result: Reproduction) -> list[str]:
     """Return a paper's claim, our numbers and the figure."""
     findings = result.findings
     parts = [f"**Claim:** {result.paper.claim} Source: {result.paper.claim_source}."]
+    main_rows = measured_rows(result)
     if findings.headline:
-        parts.append(results_table(["quantity", *ROW_HEADERS], [[quantity(findings.headline), *row_cells(result)]]))
-    else:
-        parts.append(f"Our results are {findings.basis}: they follow from our own cost model.")
+        main_rows.insert(0, [quantity(findings.headline), *row_cells(result)])
+    if main_rows:
+        parts.append(results_table(["quantity", *ROW_HEADERS], main_rows))
+    if not findings.headline:
+        subject = "The other results" if main_rows else "Our results"
+        parts.append(f"{subject} are {findings.basis}: they follow from our own cost model.")
     rows = []
     for estimate in findings.others:
         ours = with_small_print(estimate.value_text, estimate.interval_text)
@@ -178,8 +240,9 @@ def paper_page(result: Reproduction) -> str:
     if readme.practice:
         parts += ["## In practice", readme.practice.replace("](../../../docs/", "](../../")]
     parts += ["## The evidence", *evidence_section(result)]
-    if paper.real_speed:
-        parts += ["### On real processes", paper.real_speed]
+    real_runs = scale_model_section(result.measured_steps) if result.measured_steps else []
+    if real_runs or paper.real_speed:
+        parts += ["### On real processes", *real_runs, paper.real_speed]
     parts += [
         "### The experiment",
         f"`geartrain reproduce {result.name}` runs it. See [how we test a paper](../papers.md#how-we-test-a-paper).",

@@ -15,9 +15,10 @@ from geartrain.common.options import Option
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.table_format import build_table
 from geartrain.core.trace.run_files import pretty_json
-from geartrain.papers.readme import read_readme
+from geartrain.papers.readme import paper_folder, read_readme
 from geartrain.papers.shared.estimates import PaperEstimate
 from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, PaperSetting, ResultTable
+from geartrain.papers.shared.measurement import MeasuredSteps, read_measurement
 from geartrain.reports.charts import GRAY_PALETTE_INDEX, LineSeries, bar_chart, line_chart, stack_charts
 from geartrain.reports.figure import Figure
 from geartrain.reports.renderer import FigureError
@@ -65,9 +66,16 @@ class Reproduction(Result):
         """The paragraph of the paper's README on the jobs that the method suits, and its limits."""
         return read_readme(self.name).when_to_use
 
+    @property
+    def measured_steps(self) -> MeasuredSteps | None:
+        """The recorded step times of a scale model on real processes, which `reproduce` does not repeat."""
+        return read_measurement(paper_folder(self.name))
+
     def row(self) -> dict[str, Any]:
         """Return the paper's row in the table of all papers. A study has None in place of the numbers."""
         baseline = self.findings.baseline
+        steps = self.measured_steps
+        measured = _estimate_record(steps.speedup(steps.method) if steps else None)
         return {
             "name": self.name,
             "implemented": self.paper.implemented,
@@ -76,6 +84,7 @@ class Reproduction(Result):
             **_estimate_record(self.findings.headline),
             "baseline": baseline.name if baseline else None,
             "baseline_value": baseline.value if baseline else None,
+            **{f"measured_{key}": measured[key] for key in ("quantity", "value", "low", "high")},
         }
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
@@ -96,6 +105,11 @@ class Reproduction(Result):
                 others = []
         for estimate in others:
             yield Paragraph(_describe(estimate), label="Result")
+        if steps := self.measured_steps:
+            speedup = steps.speedup(steps.method)
+            simulated = steps.simulated_speedup(steps.method).value_text
+            line = f"{speedup.text} over {steps.baseline}, recorded for a scale model; simulator: {simulated}"
+            yield Paragraph(line, label="Measured")
         yield Paragraph("")
         yield Paragraph(f"{paper.claim} Source: {paper.claim_source}.", label="Claim")
         yield Paragraph(f"We implement {paper.implemented}.", label="Code")
@@ -108,7 +122,7 @@ class Reproduction(Result):
         yield Paragraph("")
         texts = {
             "Use": self.when_to_use,
-            "Measured": paper.real_speed,
+            "Real runs": paper.real_speed,
             "Trained": paper.trained,
             "Modeled": paper.simulated,
             "Assumed": f"{paper.assumed} No time was measured on a GPU.",
@@ -191,6 +205,9 @@ class RecordedPapers(Result):
             if findings.headline and findings.baseline:
                 numbers = [findings.headline.value_text, findings.headline.published_text, findings.baseline.value_text]
             rows.append([result.name, *numbers, findings.basis])
+            if steps := result.measured_steps:
+                ours, simple = (steps.speedup(label).value_text for label in (steps.method, steps.alternative))
+                rows.append(["  its scale model", ours, "", simple, "measured"])
         yield _display_table(ResultTable("", ["name", "ours", "paper", "baseline", "basis"], rows))
         yield Paragraph("")
         yield Paragraph(f"Nothing ran on a GPU. {Option('details')} says what each number measures.")
