@@ -67,7 +67,8 @@ eight real processes train up to 1 MB of linear layers, over
 [emulated links](../research/describe-a-cluster.md#emulate-it). The layers compute,
 and then sleep until a slow device would have finished. Each method runs three times. This tests whether our code hides
 or saves the traffic that the paper describes. It does not test learning, the latency of many workers, or the overheads
-of the paper's frameworks. `reproduce` prints the recorded value. To measure again, run this in a checkout:
+of the paper's frameworks: all baselines are our own code, and "Horovod" is `ddp` with larger buckets.
+`reproduce` prints the recorded value. To measure again, run this in a checkout:
 
 ```bash
 python -m tests.paper_measurements dear
