@@ -32,7 +32,7 @@ def stage_state(state: Any, folder: Path | None) -> Any | None:
     sizes: list[int] = []
     map_tensors(state, lambda tensor: sizes.append(_staged_bytes(tensor)))
     total = sum(sizes)
-    if total > 0 and IS_LINUX and folder is not None and not is_remote(folder):
+    if total > 0 and folder is not None and not is_remote(folder):
         with suppress(OSError):
             if shutil.disk_usage(folder).free >= 3 * total:  # the checkpoint itself must fit too
                 return _copy_to_file(state, folder, total)
@@ -51,6 +51,8 @@ def _staged_bytes(tensor: Tensor) -> int:
 
 
 def _copy_to_file(state: Any, folder: Path, size: int) -> Any:
+    if not IS_LINUX:
+        raise OSError("only Linux has nameless files")
     # Network file systems reject this flag. On them, the copy would stall the training.
     with open(os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file:
         file.truncate(size)
