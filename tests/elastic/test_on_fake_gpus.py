@@ -65,6 +65,8 @@ def test_shares_follow_the_speed_of_the_gpus(loop, gpu_loops, tmp_path):
 )
 def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, gpu_loops, tmp_path):
     def node(index):
+        streams.stop_host_time()  # or a busy host could make a node look too slow for a share
+        gpu_loops.set_speed(seconds_per_batch=1)
         counts = []
         with activity.recording() as recorded:
             gpu_loops.LOOPS[loop](

@@ -213,7 +213,7 @@ def test_an_elastic_node_offloads_only_if_its_device_memory_is_short(tmp_path, m
         [roomy] = gpu_memory.measure(model, strategies, invite=invite)
         [short] = gpu_memory.measure(model, strategies, invite=invite, capacity=24 * model.numel)
     assert roomy.device > 12
-    assert short.device < 3
+    assert short.device < 4  # no float32 copy; how many buckets overlap with the next step depends on timing
     assert roomy.host < 5  # the residuals, until the first round
     assert short.host > 12
 
