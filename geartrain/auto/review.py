@@ -32,7 +32,7 @@ _STEPS_TO_LEAVE = 2
 _STEPS_BETWEEN_TRIALS = 200  # a trial of exact gradients costs up to four steps
 _CHANGED_LINK_RATIO = 2.0
 _GRADIENTS_IN_FREE_MEMORY = 6  # the gradients, two moments, the two copies of look-ahead, and a margin
-_ASSUMED_LATENCY = 0.25  # of a round, for the hint
+_ASSUMED_LATENCY = 0.25  # the part of a round that fewer bytes would not shorten
 
 _EXACT_BYTES_RATIO = 32 / 4.25
 _GRADIENTS_PER_DOWNLOAD = 3  # the weights and two moments
@@ -264,6 +264,9 @@ class JobReview:
             return Decision(recalled=recalled)
         fewer = {known: time for known, time in self._seconds_by_members.items() if known < self._members}
         fewer[frozenset([record.main_id])] = self._seconds_alone(record)
+        for node_ids, predicted in _predict_fewer_nodes(record, exchange, timing).items():
+            if all(len(known) != len(node_ids) for known in fewer):
+                fewer[node_ids] = rule.TOLERANCE * predicted  # a prediction must win clearly
         best = min(fewer, key=fewer.__getitem__)
         self._hint(record, exchange, timing, min(seconds, fewer[best]))
         exact_round = timing.link if exchange == rule.EXACT else _EXACT_BYTES_RATIO * timing.link
@@ -276,7 +279,9 @@ class JobReview:
         recent_seconds = seconds * fmean(self._recent_steps) / timing.step
         if min(seconds, recent_seconds) > fewer[best]:
             reason = f"against about {format_time(fewer[best])} without, so the job continues without for now"
-        elif best not in self._seconds_by_members and self._should_try_alone(record, timing, download):
+        elif (
+            len(best) == 1 and best not in self._seconds_by_members and self._should_try_alone(record, timing, download)
+        ):
             reason = "of which much is waiting, so the job times a few steps without"
         else:
             return Decision(recalled=recalled)
@@ -319,6 +324,37 @@ class JobReview:
         if suggestion is not None:
             self._has_hinted = True
             logger.warning("Hint: a step takes %s. The strategy %s", format_time(timing.step), suggestion)
+
+
+def _predict_fewer_nodes(record: JobRecord, exchange: Strategy, timing: _Timing) -> dict[frozenset[str], float]:
+    """Return the seconds for the progress of one exact step, if the main node had only the fastest of the others.
+
+    Each of n nodes sends (n - 1)/n of the gradients twice, so two nodes need two thirds of the time of four on a link.
+    """
+    others = sorted(record.members[1:], key=lambda member: member.speed or 0.0, reverse=True)
+    latency = min(timing.link, _ASSUMED_LATENCY)
+    full_transfer = (timing.link - latency) * len(record.members) / max(1, len(others))
+    overhead = max(
+        0.0, timing.step - _step_seconds(exchange, timing.compute, timing.link)
+    )  # such as the optimizer's step
+    predictions = {}
+    for count in range(2, len(record.members)):
+        members = (record.main, *others[: count - 1])
+        speed = sum(member.speed or 0.0 for member in members)
+        if speed == 0:
+            continue
+        compute = max(timing.compute, (record.spec.batch or 0) / speed)
+        link = latency + full_transfer * (count - 1) / count
+        factor = rule.step_factor(exchange, replicas=_num_replicas(record.replace(members=members)))
+        step = _step_seconds(exchange, compute, link) + overhead
+        predictions[frozenset(member.id for member in members)] = factor * step
+    return predictions
+
+
+def _step_seconds(exchange: Strategy, compute: float, link: float) -> float:
+    if exchange == rule.LOOK_AHEAD:
+        return max(compute, link)
+    return compute + link
 
 
 def _exchange_while_alone(record: JobRecord, limits: Limits) -> Strategy:

@@ -34,6 +34,7 @@ class Job:
     latency: float = 0.002
     update: float = 0.0
     is_launch_bound: bool = False
+    has_growing_traffic: bool = False
     slow_steps: range = range(0)
     jitter: float = 0.03
     main: dict = field(default_factory=dict)
@@ -73,6 +74,8 @@ class Job:
             compute = max(len(each.share) / speeds[each.id] for each in record.members)
             compute *= noise.uniform(1 - self.jitter, 1 + self.jitter)
             link = max(nodes[name].link for name in speeds) / (1 if exchange == EXACT else 7.5)
+            if self.has_growing_traffic:
+                link *= 2 * (len(speeds) - 1) / len(speeds)
             link += (2 if step in self.slow_steps else self.latency) * (len(speeds) > 1)
             is_hidden = exchange == LOOK_AHEAD and link < compute
             # A hidden round is committed during the next step.
@@ -108,6 +111,13 @@ def test_the_table(link, exchange, nodes, step, gradient_bytes):
     assert job.seconds == pytest.approx(1000 * step, rel=0.05)
     assert job.sizes[30:].count(nodes) > 950
     assert exchange is None or set(job.exchanges[30:]) == {exchange}
+
+
+@pytest.mark.parametrize(("link", "nodes", "step"), [(1, 4, 0.25), (5, 2, 0.67), (9, 1, 1)])
+def test_of_nodes_that_start_together_it_keeps_as_many_as_help(link, nodes, step):
+    job = Job([Node(link=link)] * 3, has_growing_traffic=True).run(1000)
+    assert job.sizes.count(nodes) > 930
+    assert job.seconds == pytest.approx(1000 * step, rel=0.06)
 
 
 @pytest.mark.parametrize("slowdown", [2.5, 2.9, 3.5])
