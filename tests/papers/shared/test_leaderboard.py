@@ -37,6 +37,7 @@ from geartrain.strategies import parse
 from tests import leaderboard_docs, leaderboard_records
 from tests.docs.pages import find_examples
 from tests.run_results import make_result
+from tests.tiers import matrix_case
 
 BOARD = recorded_leaderboard()
 CNN = TRAINED_JOBS[0]
@@ -266,6 +267,19 @@ def test_auto_gives_a_straggler_a_smaller_share():
     (by_speed,) = [method for method in BOARD.trained if method.batch_split == "speed"]
     auto, baseline = (_first_steps(method, DIGITS, STRAGGLER).timing.step_time for method in (AUTO, by_speed))
     assert auto < 1.1 * baseline
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", [matrix_case(job.name, in_ci=job is VGG) for job in PREDICTED_JOBS])
+def test_exact_auto_is_close_to_the_best_method(name):
+    (job,) = [job for job in PREDICTED_JOBS if job.name == name]
+    (network,) = [network for network in job.networks if network.name == "10 Gbit/s"]
+    rivals = [method for method in BOARD.methods(job) if method.name != "switchml"]  # it needs a switch that can sum
+    best = min(BOARD.measurement(method, job, network).mean for method in rivals)
+    (auto,) = gt.predict(
+        job.workload, strategies=["auto:exact=true"], cluster=network.cluster, workers=job.workers, batch=job.batch
+    )
+    assert auto.step_time <= 1.25 * best < math.inf
 
 
 @pytest.mark.parametrize("method", BOARD.predicted, ids=lambda method: method.name)
