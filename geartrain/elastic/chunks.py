@@ -316,7 +316,11 @@ class ChunkSender:
 
     def _cut_chunk(self, message: OutgoingMessage) -> range:
         """Large chunks cost less CPU time. Small ones spread evenly over the lanes, and show progress on slow links."""
-        size = min(self._window // _CHUNKS_PER_WINDOW, len(message.data) // len(self._bulk_lanes), MAX_CHUNK_BYTES)
+        blocks_per_lane = math.ceil(len(message.data) / BLOCK_BYTES / len(self._bulk_lanes))
+        size = min(blocks_per_lane * BLOCK_BYTES, MAX_CHUNK_BYTES)
+        # A message that fits in the window leaves at once, so a fast lane could not take over chunks from a slow one.
+        if len(message.data) > self._window:
+            size = min(size, self._window // _CHUNKS_PER_WINDOW)
         size = max(1, size // BLOCK_BYTES) * BLOCK_BYTES
         span = message.unsent.popleft()
         if len(span) > size:

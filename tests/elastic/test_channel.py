@@ -9,7 +9,7 @@ import pytest
 
 from geartrain.elastic import channel as channel_module
 from geartrain.elastic.channel import TICK_SECONDS, Transfers, wire_id
-from geartrain.elastic.chunks import BLOCK_BYTES, MAX_CHUNK_BYTES, ChunkHeader, FrameKind
+from geartrain.elastic.chunks import BLOCK_BYTES, MAX_CHUNK_BYTES, NUM_LANES, ChunkHeader, FrameKind
 
 
 class Network:
@@ -80,6 +80,13 @@ def test_a_slow_link_has_a_short_queue_and_no_retransmissions():
     assert sent.result(0) is None
     assert network.sent_bytes < 8_200_000
     assert network.max_queued_bytes < 500_000
+
+
+def test_a_message_that_fits_in_the_window_takes_one_chunk_on_each_lane():
+    network = Network()
+    a, _ = network.open()
+    a.send(1, 0, bytes(250_000))
+    assert [len(queue) for queue in network.queues.values()] == [1] * (NUM_LANES - 1)
 
 
 def test_a_snapshot_does_not_hold_up_a_round():
