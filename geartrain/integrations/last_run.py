@@ -24,7 +24,7 @@ from geartrain.attach.pool_script import (
 )
 from geartrain.common.errors import GeartrainError
 from geartrain.common.output_files import write_files_atomically
-from geartrain.elastic.script_environment import resume_setting
+from geartrain.elastic.script_environment import COMMAND_VARIABLE, NEW_EXPERIMENT_VARIABLE, resume_setting
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class Training:
 
     Attributes:
         number: How many trainings the run has finished before it.
-        record: A JSON file that lists the script and the last checkpoint of each of the run's trainings.
+        record: A JSON file that lists the script, the last checkpoint and the command's hash for each of the trainings.
         is_writer: Whether this process updates that file.
     """
 
@@ -66,7 +66,10 @@ class Training:
         if self.number >= len(entries) or entries[self.number][0] != _script_name():
             # Without a record, the script may have run without geartrain. A later training must not take the first's.
             return find_in_output_folder() if self.number == 0 else None
-        _, checkpoint = entries[self.number]
+        _, checkpoint, command = entries[self.number]
+        is_from_other_command = command is not None and command != os.environ.get(COMMAND_VARIABLE)
+        if is_from_other_command and os.environ.get(NEW_EXPERIMENT_VARIABLE) == "1":
+            return None  # the run has stopped before it trained, so the record is still that of an earlier experiment
         if checkpoint is None or os.path.exists(checkpoint):
             return checkpoint
         return find_in_output_folder()  # the library has kept only the best one
@@ -78,7 +81,7 @@ class Training:
 
     def _read(self) -> list[list[str | None]]:
         try:
-            return list(json.loads(self.record.read_text()))
+            return [[script, path, command] for script, path, command in json.loads(self.record.read_text())]
         except (OSError, ValueError):
             return []
 
@@ -86,8 +89,8 @@ class Training:
         """The checkpoints of later trainings no longer belong to this run."""
         if not self.is_writer:
             return
-        earlier = self._read() + [[None, None]] * self.number
-        entries = [*earlier[: self.number], [_script_name(), checkpoint]]
+        earlier = self._read() + [[None, None, None]] * self.number
+        entries = [*earlier[: self.number], [_script_name(), checkpoint, os.environ.get(COMMAND_VARIABLE)]]
         try:
             self.record.parent.mkdir(parents=True, exist_ok=True)
             write_files_atomically({self.record: json.dumps(entries).encode()})

@@ -30,7 +30,12 @@ from geartrain.elastic.pool.script import ScriptProcesses, default_num_workers, 
 from geartrain.elastic.pool.selection import FileSelection
 from geartrain.elastic.pool.speedup import SpeedupMeter
 from geartrain.elastic.protocol import random_id
-from geartrain.elastic.script_environment import RESUME_VARIABLE, script_environment
+from geartrain.elastic.script_environment import (
+    COMMAND_VARIABLE,
+    NEW_EXPERIMENT_VARIABLE,
+    RESUME_VARIABLE,
+    script_environment,
+)
 from geartrain.elastic.server import pool_folder
 
 _OFFER_SECONDS = 0.1
@@ -61,9 +66,14 @@ class RunRequest(BaseModel):
 
 
 class ProjectState(BaseModel):
-    """What this machine remembers of the runs in the working folder. See `FileSelection` and `FileSource`."""
+    """What this machine remembers of the runs in the working folder. See `FileSelection` and `FileSource`.
+
+    Attributes:
+        is_new_experiment: Whether the command of `last_run` was first started without `--resume`.
+    """
 
     last_run: RunRequest | None = None
+    is_new_experiment: bool = False
     outputs: dict[str, int] = {}
     hashes: dict[str, KnownHash] = {}
 
@@ -150,6 +160,8 @@ class Launcher:
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         try:
             await self._listen()
+            if self._state.last_run is None or self._state.last_run.command != self._request.command:
+                self._state.is_new_experiment = not resume
             self._state.last_run = self._request
             self._state.hashes = self._source.hashes
             self._state.save()
@@ -202,6 +214,8 @@ class Launcher:
         self._invite.write(folder / "invite")  # trackers may record the environment
         environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
         environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
+        environment[COMMAND_VARIABLE] = hashlib.sha256(os.fsencode(shlex.join(self._request.command))).hexdigest()
+        environment[NEW_EXPERIMENT_VARIABLE] = str(int(self._state.is_new_experiment))
         if resume:
             environment[RESUME_VARIABLE] = "1"
         script = ScriptProcesses(command, environment, self._request.num_workers or default_num_workers(command))

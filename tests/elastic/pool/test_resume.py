@@ -1,0 +1,40 @@
+"""Which checkpoint `geartrain run --resume` continues from."""
+
+import pytest
+
+from tests.elastic.pool.machines import Machines
+
+# It stands for a Trainer. With the file "broken", it fails before it trains.
+SCRIPT = """
+import os, pathlib, sys
+if os.path.exists("broken"):
+    sys.exit(1)
+from geartrain.integrations.last_run import script_training
+with script_training(is_first_process=True) as training:
+    found = training.find_checkpoint(lambda: None)
+    print("continues from", found and os.path.basename(found), flush=True)
+    checkpoint = pathlib.Path("checkpoint-" + sys.argv[1])
+    checkpoint.touch()
+    training.note_checkpoint(checkpoint)
+"""
+
+
+@pytest.mark.parametrize(
+    ("failed", "resumed", "expected"),
+    [
+        pytest.param("new", [], "None", id="new experiment"),
+        pytest.param("old", [], "checkpoint-old", id="repeated by mistake"),
+        pytest.param("new", ["sft.py", "old"], "checkpoint-old", id="earlier experiment"),
+    ],
+)
+def test_resume_after_a_run_that_failed_before_it_trained(tmp_path, monkeypatch, failed, resumed, expected):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    with Machines(tmp_path) as machines:
+        project = machines.folder("desktop")
+        (project / "sft.py").write_text(SCRIPT)
+        machines.run("desktop", "run", "sft.py", "old")
+        (project / "broken").touch()
+        machines.start("desktop", "run", "sft.py", failed).wait(1)
+        (project / "broken").unlink()
+        run = machines.start("desktop", "run", "--resume", *resumed).wait()
+        assert f"continues from {expected}" in run.output
