@@ -25,7 +25,7 @@ from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartb
 from geartrain.elastic.invite import Invite, InviteRevokedError
 from geartrain.elastic.pool.files import FileCache, remove_unused, unpack
 from geartrain.elastic.pool.messages import JobOffer, MachineReport, Manifest
-from geartrain.elastic.pool.script import ScriptProcesses, default_num_workers, find_python
+from geartrain.elastic.pool.script import ScriptProcesses, default_num_workers, find_python, is_python
 from geartrain.elastic.script_environment import RESUME_VARIABLE, script_environment
 from geartrain.elastic.server import pool_folder
 
@@ -270,11 +270,11 @@ class Machine:
             script.kill()
         code = script.poll()
         if code and not end_file.exists():
-            raise RunError("{}", describe_failure(log_path, code))
+            raise RunError("{}", describe_failure(log_path, code, command[0]))
 
 
-def describe_failure(log_path: Path, code: int) -> str:
-    """Return the error with which a node's output ends, and what to do about a missing package or file."""
+def describe_failure(log_path: Path, code: int, program: str) -> str:
+    """Return the error with which the output of `program` ends, and what to do about a missing package or file."""
     with log_path.open("rb") as log:
         log.seek(max(0, log_path.stat().st_size - _LOG_TAIL_BYTES))
         text = log.read().decode(errors="replace").strip()
@@ -284,7 +284,9 @@ def describe_failure(log_path: Path, code: int) -> str:
     last_line = text.splitlines()[-1].strip() if text else "no output"
     problem = (errors[-1] if errors else f"exit code {code}, after: {last_line}")[: _MAX_ERROR_LENGTH - 150]
     if "No module named" in problem:
-        return f"{problem}\n  install it on that machine, for {find_python()}"
+        if is_python(program):
+            return f"{problem}\n  install it on that machine, for {program}"
+        return f"{problem}\n  add it to the environment that {program} uses on that machine"
     if re.search("No such file|FileNotFound|not a local folder|does not exist", problem):
         return f"{problem}\n  to send a file or a folder, use `geartrain run --include PATH`"
     return problem

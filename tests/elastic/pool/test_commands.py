@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from benchmarks.common.wan import Wan
+from geartrain.elastic.pool.machine import describe_failure
 from geartrain.elastic.pool.script import default_num_workers
 from tests.elastic.pool.machines import Machines
 from tests.elastic.test_client import wait_until
@@ -186,3 +187,16 @@ def test_script_gets_one_worker_per_gpu(tmp_path, monkeypatch, command, visible,
     if visible is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert default_num_workers(command.split()) == expected
+
+
+@pytest.mark.parametrize(
+    ("program", "advice"),
+    [
+        ("/env/bin/python3", "install it on that machine, for /env/bin/python3"),
+        ("uv", "add it to the environment that uv uses on that machine"),
+    ],
+)
+def test_advice_for_a_missing_package_names_the_environment_of_the_command(tmp_path, program, advice):
+    error = "ModuleNotFoundError: No module named 'trl'"
+    (tmp_path / "node.log").write_text(error)
+    assert describe_failure(tmp_path / "node.log", 1, program) == f"{error}\n  {advice}"
