@@ -46,13 +46,19 @@ class ScriptNode:
 
 def with_two_workers_on_second_node(script):
     """Return a script for three processes, of which the last two form one launch."""
+    return with_two_workers(script, first_index=1)
+
+
+def with_two_workers(script, first_index):
+    """Return a script for which the process `first_index` and the next one form one launch."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
 
     def run(node):
-        if node.index > 0:
-            rank = str(node.index - 1)
+        if node.index in (first_index, first_index + 1):
+            rank = str(node.index - first_index)
+            os.environ["GEARTRAIN_MAIN"] = str(int(first_index == 0))
             os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
             os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
         return script(node)

@@ -583,6 +583,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     def close(self) -> None:
         error = sys.exception() or getattr(sys, "last_value", None)
         try:
+            if self.node.is_main and self.ctx.num_workers > 1 and self.dispatcher.look_ahead is not None:
+                self.dispatcher.look_ahead.hooks.stop_alone()
             super().close()
         finally:
             self.node.close(None if error is None else describe_error(error))

@@ -312,7 +312,9 @@ class HookDispatcher:
 
     @property
     def is_in_step(self) -> bool:
-        """Whether the loop is between the first backward pass of a step and the end of its update."""
+        """Whether the loop is between a step's first backward pass and the end of its update, or in an extra update."""
+        if self.look_ahead is not None and self.look_ahead.hooks.is_updating:
+            return True
         return self._backward_count > 0 or self._grads_synced or self.is_syncing or self.is_updating
 
     def skip_batch(self) -> None:

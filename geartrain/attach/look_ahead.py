@@ -55,7 +55,6 @@ class LookAheadLoop:
         self._awaits_backward = False
         self._gradient_norms: dict[Optimizer, Tensor] = {}  # for those that have yet to step
         self._changes: list[SupportsFloat] = []  # whether they were found changed, in this step
-        self._gradient_scale = 1.0
         self._options = ExitStack()
         self._computed_here: StepSettings | None = None  # as opposed to restored from a checkpoint
         self._norms_before_load: Tensor | None = None
@@ -146,7 +145,7 @@ class LookAheadLoop:
         """Call when the loop's gradients are final, with the loss scale in them."""
         assert self.hooks.current is not None, "backward has ended"
         self._computed_here = self.hooks.current
-        self._gradient_scale = gradient_scale
+        self.hooks.gradient_scale = gradient_scale
         if self.hooks.in_flight is not None and not self.skips_update:
             self._remember_gradients(self.hooks.optimizers)
 
@@ -187,7 +186,7 @@ class LookAheadLoop:
         """Enclose a gradient scaler's `unscale_`."""
         with self._known_change():
             yield
-        self._gradient_scale = 1.0
+        self.hooks.gradient_scale = 1.0
 
     @contextmanager
     def clipping(self, call: ClipCall) -> Iterator[None]:
@@ -202,7 +201,7 @@ class LookAheadLoop:
             yield
         if indices and call.limit < math.inf:  # otherwise it only measures the norm
             norm_type = None if call.norm_type is None else str(call.norm_type)
-            step.clips.append(Clip(indices, call.limit / self._gradient_scale, norm_type))
+            step.clips.append(Clip(indices, call.limit / self.hooks.gradient_scale, norm_type))
 
     @contextmanager
     def _known_change(self) -> Iterator[None]:

@@ -131,12 +131,13 @@ class DelayableMembership(Membership):
         """Whether no member applies the result of the last round. While that is open, only this worker counts."""
 
     @abstractmethod
-    def delay_round(self) -> Callable[[bool], None]:
+    def delay_round(self) -> Callable[[bool], bool]:
         """Let the next step begin with the round still open. All workers of a node call this at the same point.
 
         Returns:
             A function for a background task, which lets the round be committed meanwhile. It takes the argument of
-            `finish_round`, and must have returned before that is called.
+            `finish_round`, and must have returned before that is called. On the main node, it returns whether the round
+            has been committed with a result to apply. Other nodes do not wait for that, and get False.
         """
 
 

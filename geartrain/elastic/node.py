@@ -97,7 +97,7 @@ class _NodeMembership(DelayableMembership):
         """Whether `delay_round` was called for a round that has yet to be completed."""
         return self.purpose is not None and self.taken_report is not None and self.taken_report.is_delayed
 
-    def delay_round(self) -> Callable[[bool], None]:
+    def delay_round(self) -> Callable[[bool], bool]:
         return self.node.delay_round(self)
 
     def start_round(self) -> Members:
@@ -576,8 +576,7 @@ class JobNode(NodeSession):
             return False
         assert self.record is not None, "the round was committed"
         self.rounds_by_num_nodes[exchange.num_nodes] += 1
-        is_empty = all(report.update_norm is None for report in self.record.reports.values())
-        membership.is_skipped = self.record.is_update_skipped or is_empty
+        membership.is_skipped = _is_skipped(self.record)
         if membership.taken_report is None:
             self._loop.on_commit(self.record)
         else:
@@ -591,7 +590,7 @@ class JobNode(NodeSession):
         assert membership.purpose is not None, "the round is open"
         return summarize_replica(tensors, membership.purpose, hooks.steps_per_round)
 
-    def delay_round(self, membership: _NodeMembership) -> Callable[[bool], None]:
+    def delay_round(self, membership: _NodeMembership) -> Callable[[bool], bool]:
         """See `DelayableMembership.delay_round`."""
         exchange = membership.exchange
         assert exchange is not None and membership.taken_report is not None, "otherwise the round must wait"
@@ -601,21 +600,28 @@ class JobNode(NodeSession):
 
     def _acknowledge(
         self, exchange: WatchedExchange, report: Report, norms: UpdateNorms, step: int, succeeded: bool
-    ) -> None:
+    ) -> bool:
         """Get a round committed from a background task. This changes nothing here, since `finish_round` follows."""
         if not succeeded:
             self._monitor.abort(exchange, "it has raised an error on this node")
         text = _with_norms(report, norms).encode().decode() if succeeded else None
         try:
-            texts = self._background_workers.share(text)
+            is_accepted = self._send_acknowledgement(self._background_workers.share(text), step)
+            return self.is_main and self._background_workers.share(is_accepted)[0]
         except RuntimeError:  # another worker has ended, which the training thread reports
-            return
+            return False
+
+    def _send_acknowledgement(self, texts: Sequence[Any], step: int) -> bool:
+        """Return whether this worker has committed the round with the workers' reports, and has a result to apply."""
         protocol = self._protocol
         if protocol is None or None in texts:
-            return
+            return False
         merged = merge_reports([Report.model_validate_json(text) for text in texts], self._shards)
         while not protocol.acknowledge(merged, step) and self._leave_time == math.inf:
             self._transport.wait(POLL_SECONDS)
+        if not isinstance(protocol, Coordinator):
+            return False
+        return protocol.poll_commit(merged, step) == "apply" and not _is_skipped(protocol.latest)
 
     def all_gather(self, value: Any) -> list[Any] | None:
         self._complete_open_round()
@@ -786,6 +792,12 @@ class JobNode(NodeSession):
         self.adapter = None
         self._memberships = ()
         self._final_tensors = {}
+
+
+def _is_skipped(record: JobRecord) -> bool:
+    """Return whether no member applies the result of the last commit."""
+    is_empty = all(report.update_norm is None for report in record.reports.values())
+    return record.is_update_skipped or is_empty
 
 
 def _with_norms(report: Report, norms: UpdateNorms) -> Report:

@@ -19,7 +19,7 @@ import geartrain as gt
 from geartrain.attach.batch_source import BatchSource
 from geartrain.elastic import standby
 from tests.job_server import start_server
-from tests.script_nodes import run_nodes, with_two_workers_on_second_node
+from tests.script_nodes import run_nodes, with_two_workers, with_two_workers_on_second_node
 from tests.trainer.example_loops import (
     INPUTS,
     SCRIPTS,
@@ -248,6 +248,83 @@ def test_the_main_node_saves_when_it_stops_and_resumes_without_any_code(how, sav
     nodes = run_nodes(resume, job_server, tmp_path, join_step=12)
     assert nodes[0].batches[0][0] == saved_step
     assert_all_equal(nodes, stoppable_loop(None, Unattached, never))
+
+
+def loop_with_one_weight_per_step(node, stop_at=None):
+    """Step t moves only weight t, by its learning rate times the clipped gradient. It raises at `stop_at` in step 4."""
+    model = torch.nn.Linear(8, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+
+    def reach(place):
+        if place == stop_at and step == 4:
+            raise ZeroDivisionError
+
+    class FailingSGD(torch.optim.SGD):
+        def step(self):
+            super().step()
+            if job.step_hooks.is_updating and job.step == 5:
+                reach("provisional step")
+
+    optimizer = FailingSGD(model.parameters(), 1.0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    scaler = torch.amp.GradScaler("cpu")
+    with gt.attach(model, optimizer, strategy="ddp:delay=1", schedulers=[scheduler], resume=True) as job:
+        for step in job.steps(8, batch_size=12):
+            rows = torch.full((12,), step)[job.share]
+            node.on_batch(job, rows)
+            optimizer.zero_grad()
+            loss = model(torch.eye(8)[rows]).mean()
+            reach("forward")
+            scaler.scale(loss).backward()
+            reach("backward")
+            scaler.unscale_(optimizer)
+            clip_grad_norm_(model.parameters(), 0.5)
+            scaler.step(optimizer)
+            scaler.update()
+            scheduler.step()
+            reach("logging")
+    return model.weight[0].tolist()
+
+
+EACH_STEP_ONCE = pytest.approx([-0.5 * 0.9**step for step in range(8)], rel=1e-5)
+
+
+@pytest.mark.parametrize("stop_at", ["backward", "provisional step"])
+def test_an_error_with_a_mean_in_flight_loses_and_repeats_no_update(stop_at, tmp_path):
+    def script(node):
+        if node.index == 0:
+            with pytest.raises(ZeroDivisionError):
+                loop_with_one_weight_per_step(node, stop_at)
+            node.batches.clear()
+        return loop_with_one_weight_per_step(node)
+
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        main, other = run_nodes(script, server, tmp_path, join_step=None)
+    assert main.rows[0] >= 4
+    assert main.result == EACH_STEP_ONCE
+    assert other.result == main.result
+
+
+@pytest.mark.parametrize(
+    ("rank", "stop_at", "saved_step"),
+    [
+        (0, "logging", 5),
+        pytest.param(0, "backward", 4, marks=pytest.mark.slow),
+        pytest.param(1, "forward", 4, marks=pytest.mark.slow),
+    ],
+)
+def test_one_worker_of_the_main_node_raises_with_a_mean_in_flight(rank, stop_at, saved_step, job_server, tmp_path):
+    def run(place):
+        def script(node):
+            os.chdir(tmp_path)
+            return loop_with_one_weight_per_step(node, place if node.index == rank else None)
+
+        return run_nodes(with_two_workers(script, first_index=0), job_server, tmp_path, join_step=None, may_fail=True)
+
+    assert run(stop_at)[rank].error.endswith("ZeroDivisionError\n")
+    for worker in run(None):
+        assert worker.rows[0] == saved_step
+        assert worker.result == EACH_STEP_ONCE
 
 
 @pytest.mark.parametrize("strategy", ["ddp", pytest.param("auto:exact=true", marks=pytest.mark.slow)])

@@ -11,6 +11,7 @@ node catches up with it, it encodes them first.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -33,6 +34,8 @@ from geartrain.core.gradients.finite import BufferGuard
 from geartrain.core.hooks import TaskLoop, TrainingLoop, WorkerGroups
 from geartrain.core.membership import DelayableMembership, Members
 
+logger = logging.getLogger(__name__)
+
 
 @dataclass(eq=False, kw_only=True)
 class _StepExchange:
@@ -42,6 +45,7 @@ class _StepExchange:
         flats: This worker's gradients, and in the end the mean.
         loss_error: NaN if a task's loss was not finite, and otherwise 0.
         has_succeeded: The outcome of the current attempt on this worker, or None until that is known.
+        is_accepted: Whether the background task has seen that attempt committed; see `delay_round`.
     """
 
     step: StepSettings
@@ -49,6 +53,7 @@ class _StepExchange:
     weight: float
     loss_error: Tensor | None
     has_succeeded: bool | None = None
+    is_accepted: bool = False
 
 
 class ElasticLookAheadHooks(LookAheadHooks):
@@ -186,6 +191,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
         if members.norms is not None and round_.loss_error is not None and round_.weight != 0:
             members.norms.add_contribution(round_.loss_error)
         round_.has_succeeded = None
+        round_.is_accepted = False
         for index, flat in enumerate(round_.flats):
             self._reducer.start(index, flat, round_.weight, members)
 
@@ -199,9 +205,9 @@ class ElasticLookAheadHooks(LookAheadHooks):
         return round_.has_succeeded
 
     def _acknowledge_in_task(
-        self, round_: _StepExchange, acknowledge: Callable[[bool], None], group: dist.ProcessGroup
+        self, round_: _StepExchange, acknowledge: Callable[[bool], bool], group: dist.ProcessGroup
     ) -> None:
-        acknowledge(self._wait_for_exchange(round_))
+        round_.is_accepted = acknowledge(self._wait_for_exchange(round_))
 
     @torch.no_grad()
     def wait_for_transfers(self) -> None:
@@ -221,6 +227,26 @@ class ElasticLookAheadHooks(LookAheadHooks):
         round_.step.is_skipped = self._membership.is_skipped
         if self._exchanges_copies:
             self._exchanged.load_flats(round_.flats)
+
+    @torch.no_grad()
+    def stop_alone(self) -> None:
+        """`finish_round` needs all workers of the node, so this goes by what the background task has learned."""
+        round_ = self._round
+        if round_ is None:
+            return
+        self._task.wait()
+        self._wait_for_exchange(round_)
+        self._round = None
+        if round_.is_accepted:
+            self._reducer.commit_round()
+            self._exchanged.load_flats(round_.flats)
+            return
+        self._reducer.undo_round()
+        round_.step.is_skipped = True
+        for flat in self._exchanged.flats:
+            flat.zero_()
+        if round_.step is not self.current:  # which the loop computes again
+            logger.warning("The samples of this worker's last step are dropped, because their round was not committed")
 
     # --- state ---
 

@@ -114,6 +114,7 @@ class LookAheadHooks(StepHooks):
         optimizers: The optimizers to step.
         current: The step between the end of its backward pass and the end of its update. Otherwise None.
         due: The step whose mean is in `.grad` during that time. None if that mean must not be applied.
+        gradient_scale: The loss scale in that mean, which a user's loop may have removed since.
         is_blocking: Whether every step waits for its own mean.
         is_updating: Whether these hooks are clipping gradients or stepping an optimizer right now.
 
@@ -136,6 +137,7 @@ class LookAheadHooks(StepHooks):
         self.optimizers: Sequence[Optimizer] = [loop.optimizer]
         self.current: StepSettings | None = None
         self.due: StepSettings | None = None
+        self.gradient_scale = 1.0
         self.is_blocking = False
         self.is_updating = False
 
@@ -228,7 +230,7 @@ class LookAheadHooks(StepHooks):
 
     def _forget_provisional_weights(self) -> None:
         if self._spare_content is _Spare.SHARED_WEIGHTS:
-            self._spare.copy_to_weights()
+            self._spare.copy_to_weights(self.parameters)
         self._spare_content = _Spare.NOTHING
 
     def _take_provisional_step(self) -> None:
@@ -244,19 +246,28 @@ class LookAheadHooks(StepHooks):
             buckets = [layout.parameters for layout in self._layouts]
             if not all(allows_partial_steps(optimizer) for optimizer in self.optimizers):
                 buckets = [tuple(self.parameters)]
-            for bucket in buckets:
-                for parameter in bucket:
-                    parameter.grad = gradients.pop(parameter)
-                self._step_bucket_provisionally(bucket)
+            stored: list[nn.Parameter] = []
+            try:
+                for bucket in buckets:
+                    for parameter in bucket:
+                        parameter.grad = gradients.pop(parameter)
+                    self._step_bucket_provisionally(bucket, stored)
+            except BaseException:  # such as a lack of memory, after which the loop saves or tries again
+                self._spare.copy_to_weights(stored)
+                raise
             self._spare_content = _Spare.SHARED_WEIGHTS
 
-    def _step_bucket_provisionally(self, bucket: Sequence[nn.Parameter]) -> None:
+    def _step_bucket_provisionally(self, bucket: Sequence[nn.Parameter], stored: list[nn.Parameter]) -> None:
+        """Even after an error, move the bucket's shared weights to the spare buffer, and add it to `stored`."""
         shared_weights = [parameter.detach().clone() for parameter in bucket]
-        for optimizer in self.optimizers:
-            step_provisionally(optimizer, self._loop.model, set(bucket))
-        for parameter, weights in zip(bucket, shared_weights, strict=True):
-            parameter.grad = None
-            self._spare.store(parameter, weights)
+        try:
+            for optimizer in self.optimizers:
+                step_provisionally(optimizer, self._loop.model, set(bucket))
+        finally:
+            for parameter, weights in zip(bucket, shared_weights, strict=True):
+                parameter.grad = None
+                self._spare.store(parameter, weights)
+                stored.append(parameter)
 
     # --- updates ---
 
@@ -360,6 +371,7 @@ class LookAheadHooks(StepHooks):
         self._clear_gradients()
         if previous is not None and not self.is_blocking:
             self._apply_mean(self._spare, previous)
+            self._in_flight = None
         self.wait_for_transfers()
         if previous is not None and self.is_blocking and not previous.is_skipped:
             # Only the loop knows how to treat a mean; see `LookAheadLoop`. So it gets the last two in one step.
@@ -419,6 +431,9 @@ class LookAheadHooks(StepHooks):
         self.after_step()
         self.apply_last_mean()
 
+    def stop_alone(self) -> None:
+        """Prepare for a last `state_dict`, although the other workers may be elsewhere in their loops, or gone."""
+
     def close(self) -> None:
         self._forget_provisional_weights()
         self._reducer.close()
@@ -430,15 +445,41 @@ class LookAheadHooks(StepHooks):
         self.use_shared_weights()
         self.wait_for_transfers()
         state = self._exchange_state.state_dict()
-        if self._in_flight is None and not self.is_blocking:
+        pending = self._pending_state()
+        if not pending and not self.is_blocking:
             return state
-        saved: dict[str, Any] = {"is_blocking": self.is_blocking}
-        if self._in_flight is not None:
-            saved["step"] = {**vars(self._in_flight), "clips": [vars(clip) for clip in self._in_flight.clips]}
-            saved["mean"] = self._exchanged.flats
-            saved["spare"] = self._spare.saved_flats()
-            saved["spare_content"] = self._spare_content.value
-        return {**state, _STATE_KEY: saved}
+        return {**state, _STATE_KEY: {"is_blocking": self.is_blocking, **pending}}
+
+    def _pending_state(self) -> dict[str, Any]:
+        """Return the last completed step whose mean the weights lack, if there is one."""
+        step = self._in_flight
+        mean = self._exchanged.flats
+        spare_content = self._spare_content
+        if self.current is not None and not any(self.current.options):
+            # The loop has stopped between backward and its update. After resuming, it computes `current` again.
+            if self.due is None or self.due is self.current:
+                return {}
+            step = self.due
+            mean = [self._unscaled_gradients(layout) for layout in self._layouts]
+            spare_content = _Spare.NOTHING
+        if step is None:
+            return {}
+        return {
+            "step": {**vars(step), "clips": [vars(clip) for clip in step.clips]},
+            "mean": mean,
+            "spare": self._spare.saved_flats(),
+            "spare_content": spare_content.value,
+        }
+
+    def _unscaled_gradients(self, layout: BucketLayout) -> torch.Tensor:
+        """Return a flat copy in host memory. If the loop has clipped them, doing so again changes nothing."""
+        parts = []
+        for parameter in layout.parameters:
+            gradient = parameter.grad
+            if gradient is None:
+                gradient = torch.zeros_like(parameter, device="cpu")
+            parts.append(gradient.detach().cpu().flatten())
+        return torch.cat(parts).div_(self.gradient_scale)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.discard_last_mean()

@@ -89,10 +89,10 @@ class ModelBuffer:
             self.store(parameter, gradient)
 
     @torch.no_grad()
-    def copy_to_weights(self) -> None:
-        """Overwrite the parameters. Autograd graphs that have saved them stay usable."""
-        with preserved_versions(list(self._views)):
-            for parameter in self._views:
+    def copy_to_weights(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Overwrite `parameters`. Autograd graphs that have saved them stay usable."""
+        with preserved_versions(list(parameters)):
+            for parameter in parameters:
                 parameter.copy_(self._load(parameter))
 
     @torch.no_grad()
