@@ -398,6 +398,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self._driver.add_samples(-self._num_samples)
         self._num_samples = 0
         self._driver.has_skipped = self.dispatcher.step_hooks.has_one_model and not self.dispatcher.has_synced
+        if self.dispatcher.step_hooks.has_one_model and self.dispatcher.has_synced:  # too late to tell this round
+            self._driver.has_omitted_update = True
         if self._driver.has_skipped and not self.node.is_main and not self._has_reported_skip:
             self._has_reported_skip = True
             logger.warning(
@@ -464,6 +466,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def on_commit(self, record: JobRecord) -> None:
         self.learning_rates.clear()
+        if record.reports[self.node.id].replica is not None:
+            self._driver.has_omitted_update = False
         has_new_loss = any(report.loss_denominator > 0 for report in record.reports.values())
         if has_new_loss and record.loss is not None and math.isfinite(record.loss):
             self.job_losses.append(record.loss)

@@ -91,11 +91,16 @@ class Advice(Message):
 
 
 class ReplicaSummary(Message):
-    """Random projections of the weights that should be equal on all nodes; see `training.projection.Projection`."""
+    """Random projections of the weights that should be equal on all nodes; see `training.projection.Projection`.
+
+    Attributes:
+        has_omitted_update: Whether the script has left out a committed update since the last comparison.
+    """
 
     projections: Annotated[tuple[float, ...], Field(min_length=1)]
     norm: float
     epsilon: float
+    has_omitted_update: bool = False
 
 
 class LearningRates(Message):

@@ -65,6 +65,7 @@ class ElasticLoop:
         step: The number of steps that the job has completed. The node advances it.
         order_checksum: Identifies the initial data order. A node with another one must download the job's state.
         has_final_model: Set on the main node if its buffers must not be averaged with the others' at the end.
+        has_omitted_update: See `ReplicaSummary`.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], spec: JobSpec) -> None:
@@ -74,6 +75,7 @@ class ElasticLoop:
         self.step = 0
         self.order_checksum = 0
         self.has_final_model = False
+        self.has_omitted_update = False
 
     def introduce(self, node: Member) -> Member:
         """Return this node's entry in the record, with the limits on its share. Also called when it joins again."""

@@ -588,7 +588,8 @@ class JobNode(NodeSession):
         if exchange.num_nodes == 1 or hooks is None or not (tensors := hooks.replica_tensors()):
             return None
         assert membership.purpose is not None, "the round is open"
-        return summarize_replica(tensors, membership.purpose, hooks.steps_per_round)
+        summary = summarize_replica(tensors, membership.purpose, hooks.steps_per_round)
+        return summary.replace(has_omitted_update=self._loop.has_omitted_update)
 
     def delay_round(self, membership: _NodeMembership) -> Callable[[bool], bool]:
         """See `DelayableMembership.delay_round`."""

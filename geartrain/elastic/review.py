@@ -24,7 +24,7 @@ _STEPS_BETWEEN_REPAIRS = 100
 def review_replicas(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
     """Return the record without the members whose weights are far from the main node's."""
     for member, (distance, epsilon) in _distances_from_main(record, reports).items():
-        if distance > _eviction_limit(epsilon):
+        if distance > _eviction_limit(epsilon) and not _has_omitted_update(record, reports, member):
             detail = "its weights are not finite"
             if math.isfinite(distance):
                 detail = (
@@ -40,11 +40,20 @@ def repair_drift(record: JobRecord, reports: Mapping[str, Report], now: float) -
     for member, (distance, epsilon) in _distances_from_main(record, reports).items():
         repairs = [event.step for event in record.events if event.kind == "repaired" and event.node_id == member.id]
         is_too_soon = bool(repairs) and record.step < repairs[-1] + _STEPS_BETWEEN_REPAIRS
-        if distance > _drift_limit(epsilon) and not is_too_soon:
+        is_explained = _has_omitted_update(record, reports, member)
+        if distance > _drift_limit(epsilon) and (is_explained or not is_too_soon):
             detail = f"its weights have drifted from those of {record.main.name} by {distance:.1e} of their norm"
+            if is_explained:
+                detail = f"either it or {record.main.name} has skipped an update after its backward pass"
             record = record.without(member.id).with_event("repaired", member, now, detail)
             record = record.replace(joining=(*record.joining, member))
     return record
+
+
+def _has_omitted_update(record: JobRecord, reports: Mapping[str, Report], member: Member) -> bool:
+    """Return whether the script on `member` or on the main node has caused a difference, which is then no fault."""
+    replicas = [reports[record.main_id].replica, reports[member.id].replica]
+    return any(replica is not None and replica.has_omitted_update for replica in replicas)
 
 
 def _drift_limit(epsilon: float) -> float:

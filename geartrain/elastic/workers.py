@@ -74,6 +74,7 @@ def _merge_replicas(reports: Sequence[Report], shards: Sequence[int]) -> Replica
     terms = []
     norm = 0.0
     epsilon = 0.0
+    has_omitted_update = False
     for report, shard in zip(reports, shards, strict=True):
         if report.replica is None:
             return None
@@ -81,8 +82,9 @@ def _merge_replicas(reports: Sequence[Report], shards: Sequence[int]) -> Replica
         terms.append([value / num_copies for value in report.replica.projections])
         norm = math.hypot(norm, report.replica.norm / math.sqrt(num_copies))
         epsilon = max(epsilon, report.replica.epsilon)
+        has_omitted_update = has_omitted_update or report.replica.has_omitted_update
     projections = tuple(sum(values) for values in zip(*terms, strict=True))
-    return ReplicaSummary(projections=projections, norm=norm, epsilon=epsilon)
+    return ReplicaSummary(projections=projections, norm=norm, epsilon=epsilon, has_omitted_update=has_omitted_update)
 
 
 def _merge_losses(reports: Sequence[Report]) -> tuple[tuple[int, float, float], ...]:

@@ -348,6 +348,27 @@ def test_a_batch_that_another_node_skips_drops_only_its_share(strategy, job_serv
     assert main.result[1] == sum(len(rows) for rows in other.batches if rows[-1] - 11 in (5, 9)) > 0
 
 
+@pytest.mark.parametrize(("strategy", "skipping_node"), [("ddp", 1), ("ddp:delay=1", 0)])
+def test_updates_that_one_node_skips_after_backward_evict_nobody(strategy, skipping_node, tmp_path):
+    def script(node):
+        model = torch.nn.Linear(1, 1)
+        torch.nn.init.zeros_(model.weight)
+        torch.nn.init.zeros_(model.bias)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        with gt.attach(model, optimizer, strategy=strategy) as job:
+            for step in job.steps(16, batch_size=4):
+                optimizer.zero_grad()
+                model(torch.zeros(len(job.share), 1)).mean().backward()
+                if node.index == skipping_node and step in (3, 9):
+                    continue
+                optimizer.step()
+        return model.bias.item(), [event.kind for event in gt.init().elastic.record.events if event.kind != "joined"]
+
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        main, other = run_nodes(script, server, tmp_path, join_step=None)
+    assert main.result == other.result == (pytest.approx([-14, -16][skipping_node]), ["repaired", "repaired"])
+
+
 @pytest.mark.parametrize("clears_gradients", [True, False])
 def test_a_skipped_update_is_told_from_an_unannounced_accumulation(clears_gradients, job_server, tmp_path):
     def script(node):
