@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import json
 import os
 import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -84,7 +86,30 @@ def run_trainer(train: Callable[..., Any], trainer: Any, *args: Any, **options: 
         checkpoint = training.find_checkpoint(lambda: get_last_checkpoint(folder) if os.path.isdir(folder) else None)
         if checkpoint is not None:
             call.arguments["resume_from_checkpoint"] = checkpoint
+            _restore_trainer_callbacks(trainer.callback_handler.callbacks, Path(checkpoint))
         return _call_with(training, train, call)
+
+
+def _restore_trainer_callbacks(callbacks: list[Any], checkpoint: Path) -> None:
+    """Give the callbacks their saved attributes, such as the count of evaluations without an improvement.
+
+    The Trainer's `restore_callback_states_from_checkpoint` would also restore the request to stop of an interrupted
+    run, and replace the script's callbacks by new ones with the old arguments.
+    """
+    from transformers.trainer import TRAINER_STATE_NAME
+
+    path = checkpoint / TRAINER_STATE_NAME
+    if not path.is_file():
+        return
+    saved = json.loads(path.read_text()).get("stateful_callbacks") or {}
+    for name, states in saved.items():
+        if not isinstance(states, list):
+            states = [states]
+        owners = [callback for callback in callbacks if type(callback).__name__ == name]
+        # For several callbacks of one class, each checkpoint appends to the list.
+        for callback, state in zip(reversed(owners), reversed(states), strict=False):
+            for attribute, value in state.get("attributes", {}).items():
+                setattr(callback, attribute, value)
 
 
 def save_trainer(save: Callable[..., None], trainer: Any, model: Any, trial: Any, **options: Any) -> None:
@@ -113,7 +138,22 @@ def fit_with_lightning(fit: Callable[..., None], trainer: Any, *args: Any, **opt
         checkpoint = training.find_checkpoint(lambda: _last_lightning_checkpoint(trainer))
         if checkpoint is not None:
             call.arguments["ckpt_path"] = checkpoint
+            for callback in trainer.checkpoint_callbacks:
+                callback.load_state_dict = partial(_restore_best_checkpoints, callback)
         return _call_with(training, fit, call)
+
+
+def _restore_best_checkpoints(callback: Any, state: dict[str, Any]) -> None:
+    """Replace a `ModelCheckpoint.load_state_dict` once, so that new checkpoints compete with the earlier ones.
+
+    Lightning forgets their scores if the folder has changed, and by default each start has a new `version_N`. It
+    deletes no checkpoint outside the current folder.
+    """
+    del callback.load_state_dict
+    best_paths = state.get("best_k_models")
+    if best_paths and all(os.path.exists(path) for path in best_paths):
+        state = {**state, "dirpath": callback.dirpath}
+    callback.load_state_dict(state)
 
 
 def _end_extra_workers(num_devices: int) -> None:

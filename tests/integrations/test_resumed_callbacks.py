@@ -1,0 +1,95 @@
+"""A resumed script stops at the same step, and has the same best checkpoint, as one that was not interrupted."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from geartrain.integrations.unchanged_scripts import fit_with_lightning, run_trainer
+
+pytestmark = pytest.mark.extended
+
+SCORES = [3.0, 1.0, 2.0, 2.5, 2.6, 2.7, 2.8, 2.9]
+
+
+@pytest.fixture(autouse=True)
+def own_folders(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+
+
+def test_the_trainer_keeps_its_count_of_evaluations_without_an_improvement(monkeypatch):
+    transformers = pytest.importorskip("transformers")
+
+    class Model(nn.Linear):
+        def forward(self, labels):
+            return {"loss": super().forward(labels).square().mean()}
+
+    def make_trainer(max_steps):
+        rows = [{"labels": torch.ones(1)}]
+        args = transformers.TrainingArguments(
+            output_dir="output",
+            use_cpu=True,
+            report_to=[],
+            max_steps=max_steps,
+            eval_strategy="epoch",
+            save_strategy="epoch",
+            metric_for_best_model="score",
+            greater_is_better=False,
+        )
+        trainer = transformers.Trainer(
+            model=Model(1, 1),
+            args=args,
+            train_dataset=rows,
+            eval_dataset=rows,
+            callbacks=[transformers.EarlyStoppingCallback(early_stopping_patience=4)],
+        )
+        trainer.compute_metrics = lambda _: {"score": SCORES[trainer.state.global_step - 1]}
+        return trainer
+
+    make_trainer(max_steps=4).train()
+    monkeypatch.setenv("GEARTRAIN_RESUME", "1")
+    resumed = make_trainer(max_steps=8)
+    run_trainer(transformers.Trainer.train, resumed)
+    assert resumed.state.global_step == 6
+    assert Path(resumed.state.best_model_checkpoint).name == "checkpoint-2"
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_lightning_keeps_the_best_checkpoint_of_an_earlier_version(monkeypatch):
+    lightning = pytest.importorskip("lightning.pytorch")
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = nn.Linear(1, 1)
+
+        def training_step(self, batch, index):
+            self.log("score", SCORES[self.current_epoch])
+            return self.layer(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    def make_trainer(max_epochs):
+        return lightning.Trainer(
+            accelerator="cpu",
+            max_epochs=max_epochs,
+            logger=lightning.loggers.CSVLogger("logs"),
+            callbacks=[lightning.callbacks.ModelCheckpoint(monitor="score")],
+            enable_progress_bar=False,
+        )
+
+    loader = DataLoader(torch.ones(1, 1))
+    first = make_trainer(max_epochs=3)
+    first.fit(Module(), loader)
+    best_path = first.checkpoint_callback.best_model_path
+    monkeypatch.setenv("GEARTRAIN_RESUME", best_path)
+    resumed = make_trainer(max_epochs=5)
+    fit_with_lightning(lightning.Trainer.fit, resumed, Module(), loader)
+    assert resumed.global_step == 5
+    assert resumed.checkpoint_callback.best_model_score == 1.0
+    assert resumed.checkpoint_callback.best_model_path == best_path
+    assert Path(best_path).exists()
