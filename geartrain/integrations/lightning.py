@@ -335,10 +335,7 @@ class GeartrainStrategy(DDPStrategy):
         job = self._loop.job
         if job is not None and isinstance(job.driver, ElasticStepDriver):
             job.driver.save_after_leaving = self._save_left_job
-        try:
-            self._loop.detach_strategy()
-        finally:
-            self._loop.abort()
+        self._loop.detach_strategy()
 
     # --- validation and checkpoints ---
 

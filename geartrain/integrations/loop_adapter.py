@@ -31,6 +31,9 @@ from geartrain.integrations.strategy_state import StrategyStateStore
 
 logger = logging.getLogger(__name__)
 
+_LOCAL_KEY = "local"
+"""The entry of a gradient exchange's state that holds one worker's random number generators."""
+
 STATE_FOLDER_SUFFIX = ".geartrain"
 """Suffix of the folder, next to or inside a library's checkpoint, that holds the strategy's state."""
 
@@ -184,12 +187,15 @@ class TrainingLoopAdapter:
 
     def detach_strategy(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
-        if self.job is not None:
+        if self.job is None:
+            return
+        try:
             self.job.finish()
             # A callback may have loaded each worker's own moving average after the last synchronization.
             for tensor, value in self._synchronized_model_tensors():
                 tensor.copy_(value)
-        self.job = None
+        finally:
+            self.abort()  # `finish` exits after SIGTERM, and an ended job cannot be saved again
 
     def abort(self) -> None:
         """Detach the strategy after a failure, without communicating. Does nothing after `detach_strategy`."""
@@ -213,7 +219,7 @@ class TrainingLoopAdapter:
             logger.warning("Step %d was not saved: %s", job.step, error)
 
     def embedded_state(self) -> dict[str, Any] | None:
-        """Return the state of an elastic job if it is small and equal on all workers. Call on all at the same point.
+        """Return the state of an elastic job if it is small and serves all workers. Call on all at the same point.
 
         It then goes into a file of the library, which so writes the same files as it would alone. If the result is
         None, call `save_strategy_state`.
@@ -224,7 +230,8 @@ class TrainingLoopAdapter:
             return None
         hooks = self.job.state_dict()
         progress = hooks.pop(PROGRESS_KEY)
-        if any(isinstance(leaf, Tensor) for leaf in tree_leaves(hooks)):
+        shared = {**hooks, _LOCAL_KEY: None}  # a worker can do without its own generators, as one that joins does
+        if any(isinstance(leaf, Tensor) for leaf in tree_leaves(shared)):
             return None
         return {"strategy": str(self.strategy), "hooks": hooks, PROGRESS_KEY: progress}
 
@@ -271,6 +278,8 @@ class TrainingLoopAdapter:
             state = StrategyStateStore(folder, self._ctx, self.strategy, self._model).read()
         elif embedded["strategy"] == str(self.strategy) and self._ctx.elastic is not None:
             state = embedded
+            if self._ctx.rank > 0 and _LOCAL_KEY in embedded["hooks"]:  # workers must not round alike
+                state = {**embedded, "hooks": {**embedded["hooks"], _LOCAL_KEY: None}}
         else:  # the weights and the optimizer are complete, so any strategy can continue from them
             state = {**embedded, "hooks": {}}
         if state is None:

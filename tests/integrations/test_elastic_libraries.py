@@ -95,6 +95,15 @@ def test_two_nodes_share_the_work_of_one_process(name, kind, job_server, tmp_pat
     assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 61
 
 
+def test_four_bit_gradients_add_no_files_to_a_checkpoint(job_server, tmp_path):
+    def script(node):
+        return call("hf_trainer", node, strategy="ddp:delay=1,codec=int4", save_steps=10)
+
+    run_nodes(script, job_server, tmp_path, count=1, join_step=None)
+    assert list(tmp_path.rglob("checkpoint-10"))
+    assert not list(tmp_path.rglob("*.geartrain"))
+
+
 def test_an_accelerate_loop_resumes_with_skip_first_batches(job_server, tmp_path):
     expected = single_process("resumed_accelerate_loop", job_server, tmp_path)
     for node in run_nodes(lambda node: call("resumed_accelerate_loop", node), job_server, tmp_path, join_step=7):
