@@ -209,11 +209,11 @@ def _batch_weight_or_equal(batch_weight: Callable[[], float] | None, ctx: Contex
 
 
 def _create_driver(strategy: Strategy, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> StepDriver:
-    if not ctx.node_role.is_elastic:
-        if os.environ.get(END_FILE_VARIABLE):
-            from geartrain.attach.pool_script import note_training_alone
+    if os.environ.get(END_FILE_VARIABLE):
+        from geartrain.attach.pool_script import begin_training
 
-            note_training_alone(is_first_process=ctx.rank == 0)
+        begin_training(is_first_process=ctx.rank == 0)
+    if not ctx.node_role.is_elastic:
         return StepDriver(dispatcher, ctx, replica_size, strategy)
     from geartrain.attach.elastic_driver import ElasticStepDriver
 

@@ -14,6 +14,7 @@ import traceback
 from pathlib import Path
 from typing import NoReturn
 
+from geartrain.common.logs import log_beside_script
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
 from geartrain.elastic.script_environment import END_FILE_VARIABLE
 
@@ -61,9 +62,11 @@ def count_training(*, is_first_process: bool) -> bool:
     return True
 
 
-def note_training_alone(*, is_first_process: bool) -> None:
-    """Before a training, say once if it comes after the job."""
+def begin_training(*, is_first_process: bool) -> None:
+    """Set up the log of a pool's script, and say once if a training comes after the job."""
     global _has_noted_training_alone
+    if _end_file() is not None:
+        log_beside_script()
     if num_finished_trainings() > 0 and is_first_process and not _has_noted_training_alone:
         _has_noted_training_alone = True
         logger.warning("Other machines help only with a script's first training, so this one runs here alone")

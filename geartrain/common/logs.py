@@ -33,7 +33,30 @@ class _StderrHandler(logging.Handler):
             self.handleError(record)
 
 
+class _ScriptHandler(logging.Handler):
+    """Marks each message as geartrain's, and keeps it out of the line of a script's progress bar."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = f"geartrain: {record.getMessage()}"
+        tqdm = sys.modules.get("tqdm")
+        try:
+            if tqdm is None:
+                sys.stderr.write(f"{text}\n")
+            else:
+                tqdm.tqdm.write(text, file=sys.stderr)
+        except (OSError, ValueError):
+            self.handleError(record)
+
+
 _handler = _StderrHandler()
+
+
+def log_beside_script() -> None:
+    """Show warnings among the output of a user's script, unless it has configured logging itself."""
+    if _package_logger.hasHandlers():
+        return
+    _package_logger.addHandler(_ScriptHandler(logging.WARNING))
+    _package_logger.propagate = False
 
 
 @contextmanager

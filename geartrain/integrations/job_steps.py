@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -13,6 +14,8 @@ from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
 from geartrain.attach.work_split import split_between_batches, split_each_batch, split_with_limit
 from geartrain.common.errors import StrategyError
+
+logger = logging.getLogger(__name__)
 
 
 class JobSteps:
@@ -80,6 +83,11 @@ class JobSteps:
     def connect(self, job: AttachedJob) -> None:
         """Yield the steps of `job` from now on."""
         self._driver = job.driver
+        if self._coupled_loss and job.is_main and self.source.batches_per_step == job.ctx.num_workers:
+            logger.warning(
+                "Other machines cannot help: the loss may compare the samples of a batch, so batches are not divided, "
+                "and each worker here has only one per step. With gradient accumulation, they share a step's batches"
+            )
         job.driver.loss_guard.is_under_library = True
         self._loader = ShardedLoader(
             self.source,

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from geartrain.attach.pool_script import (
+    begin_training,
     count_training,
     has_open_job,
     is_started_by_join,
-    note_training_alone,
     num_finished_trainings,
 )
 from geartrain.common.errors import GeartrainError
@@ -104,7 +104,7 @@ def script_training(*, is_first_process: bool) -> Iterator[Training]:
     is_job = has_open_job()
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     name = hashlib.sha256(os.fsencode(Path.cwd())).hexdigest()[:32]
-    note_training_alone(is_first_process=is_first_process)
+    begin_training(is_first_process=is_first_process)
     yield Training(
         number=num_finished_trainings(),
         record=cache / "geartrain" / "last-runs" / f"{name}.json",

@@ -11,11 +11,11 @@ from pathlib import Path
 import torch
 
 from geartrain.attach.pool_script import (
+    begin_training,
     count_training,
     end_helper_script,
     has_open_job,
     is_started_by_join,
-    note_training_alone,
 )
 from geartrain.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
 from geartrain.checkpoint.files import list_checkpoints
@@ -100,7 +100,7 @@ def train(config: TrainConfig) -> RunResult:
         if config.engine != "simulated" and not launch.is_launched:
             stack.enter_context(remember_module_settings())
         options = replace(options, callbacks=callbacks_of_rank_zero(launch, options.callbacks))
-        note_training_alone(is_first_process=launch.rank == 0)
+        begin_training(is_first_process=launch.rank == 0)
         if options.node_role.owns_run:
             result = _train(launch, config, options)
         else:
