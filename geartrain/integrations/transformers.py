@@ -342,6 +342,15 @@ class GeartrainTrainer(Trainer):
         own = self.state.num_input_tokens_seen - earlier
         self.state.num_input_tokens_seen = earlier + round(self._scale_to_job(own, step))
 
+    def _maybe_log_save_evaluate(self, *args: Any, **options: Any) -> None:
+        job = self._loop.job
+        has_left = job is not None and job.ctx.elastic is not None and job.ctx.elastic.has_left
+        if has_left and self._loaded_step is None:
+            # The Trainer takes the interruption for the end of an epoch. That evaluation would count towards early
+            # stopping, and could make this checkpoint the best.
+            self.control.should_evaluate = False
+        super()._maybe_log_save_evaluate(*args, **options)
+
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:
         with self._loop.use_synchronized_model():
             super()._save_checkpoint(*args, **options)

@@ -1,6 +1,7 @@
 """A resumed script stops at the same step, and has the same best checkpoint, as one that was not interrupted."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -93,3 +94,17 @@ def test_lightning_keeps_the_best_checkpoint_of_an_earlier_version(monkeypatch):
     assert resumed.checkpoint_callback.best_model_score == 1.0
     assert resumed.checkpoint_callback.best_model_path == best_path
     assert Path(best_path).exists()
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_an_interrupted_epoch_is_saved_but_not_evaluated(has_left):
+    transformers = pytest.importorskip("transformers")
+    from geartrain.integrations.transformers import GeartrainTrainer
+
+    args = transformers.TrainingArguments(output_dir="output", use_cpu=True, report_to=[])
+    trainer = GeartrainTrainer(model=nn.Linear(1, 1), args=args)
+    trainer._loop.job = mock.Mock(**{"ctx.elastic.has_left": has_left})
+    trainer.control = transformers.TrainerControl(should_evaluate=True, should_save=True)
+    with mock.patch.object(transformers.Trainer, "_maybe_log_save_evaluate"):
+        trainer._maybe_log_save_evaluate()
+    assert (trainer.control.should_evaluate, trainer.control.should_save) == (not has_left, True)
