@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import os
 import shlex
 import signal
@@ -27,7 +28,7 @@ from geartrain.elastic.invite import Invite
 from geartrain.elastic.pool.files import FileSource, KnownHash
 from geartrain.elastic.pool.messages import ChunkRequest, JobOffer, MachineReport, Manifest
 from geartrain.elastic.pool.script import ScriptProcesses, default_num_workers, find_python, is_python
-from geartrain.elastic.pool.selection import FileSelection
+from geartrain.elastic.pool.selection import FileSelection, Snapshot
 from geartrain.elastic.pool.speedup import SpeedupMeter
 from geartrain.elastic.protocol import random_id
 from geartrain.elastic.script_environment import (
@@ -44,6 +45,7 @@ _CONNECT_SECONDS = 1.5
 _PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
 _POLL_SECONDS = 0.05
 _QUIET_SECONDS = 5.0
+_LAST_SAVE_NS = 30 * 10**9  # for which a script may still write after its launcher was killed
 _FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGWINCH", "SIGCONT")
 
 
@@ -70,10 +72,13 @@ class ProjectState(BaseModel):
 
     Attributes:
         is_new_experiment: Whether the command of `last_run` was first started without `--resume`.
+        open_run: The files from before a run whose outputs have not been noted, as after a power cut. That run was
+            last alive at the modification time of this state's file.
     """
 
     last_run: RunRequest | None = None
     is_new_experiment: bool = False
+    open_run: Snapshot | None = None
     outputs: dict[str, int] = {}
     hashes: dict[str, KnownHash] = {}
 
@@ -111,6 +116,8 @@ class Launcher:
         self._node_command = node_command
         self._say = say
         self._state = ProjectState.load()
+        if self._state.open_run is not None:
+            self._remember_outputs(until_ns=_project_path().stat().st_mtime_ns + _LAST_SAVE_NS)
         self._selection = self._select_files()
         self._selection.check_size()
         self._source = FileSource()
@@ -163,6 +170,7 @@ class Launcher:
             if self._state.last_run is None or self._state.last_run.command != self._request.command:
                 self._state.is_new_experiment = not resume
             self._state.last_run = self._request
+            self._state.open_run = self._selection.snapshot()
             self._state.hashes = self._source.hashes
             self._state.save()
             with tempfile.TemporaryDirectory() as folder:
@@ -229,6 +237,8 @@ class Launcher:
                     self._offer = self._offer.replace(has_ended=end_file.exists())
                     await self._publish_offer()
                     self._read_record()
+                    with suppress(OSError):
+                        os.utime(_project_path())  # see `ProjectState.open_run`
                 await asyncio.sleep(_POLL_SECONDS)
         self._read_record()
         return code
@@ -243,9 +253,11 @@ class Launcher:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._connection.flush(), _CONNECT_SECONDS)
 
-    def _remember_outputs(self) -> None:
+    def _remember_outputs(self, until_ns: float = math.inf) -> None:
+        assert self._state.open_run is not None, "a run has begun"
         with suppress(OSError, ConfigurationError):  # the script may have deleted anything
-            self._state.outputs |= self._select_files().outputs_since(self._selection)
+            self._state.outputs |= self._select_files().outputs_since(self._state.open_run, until_ns)
+            self._state.open_run = None
             self._state.outputs = {name: time for name, time in self._state.outputs.items() if os.path.exists(name)}
             self._state.save()
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -39,6 +41,14 @@ _MAX_SECRET_BYTES = 2**16
 
 # One argument may name several files, as in --data=a.txt, task.py:task or causal-lm:data=a.txt,seq_len=32.
 _SEPARATORS = re.compile(r"([=,:])")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Snapshot:
+    """The names of the selected files before a run, and the `time.time_ns()` at which they were listed."""
+
+    names: frozenset[str]
+    time_ns: int
 
 
 class FileSelection:
@@ -106,14 +116,20 @@ class FileSelection:
             "\n".join(f"  {format_size(sizes[name]):>8}  {os.path.relpath(self.files[name])}" for name in largest),
         )
 
-    def outputs_since(self, earlier: FileSelection) -> dict[str, int]:
-        """Return `outputs` for the next run, given the selection from before this run."""
+    def snapshot(self) -> Snapshot:
+        """Return what `outputs_since` needs to know of this selection."""
+        return Snapshot(names=frozenset(self.files), time_ns=self._time_ns)
+
+    def outputs_since(self, earlier: Snapshot, until_ns: float = math.inf) -> dict[str, int]:
+        """Return `outputs` for the next run, given the files from before a run that had ended by `until_ns`."""
         outputs = {}
         for name, path in self.files.items():
             status = path.stat()
+            if status.st_ctime_ns > until_ns:  # a file that was moved or unpacked here keeps an old `st_mtime`
+                continue
             # The user may have edited a small file meanwhile.
-            is_rewritten = status.st_mtime_ns > earlier._time_ns and status.st_size > _MAX_EDITED_BYTES
-            is_written = name not in earlier.files or is_rewritten
+            is_rewritten = status.st_mtime_ns > earlier.time_ns and status.st_size > _MAX_EDITED_BYTES
+            is_written = name not in earlier.names or is_rewritten
             if is_written and name not in self._tracked and not name.endswith(_SOURCE_SUFFIXES):
                 outputs[name] = status.st_mtime_ns
         return outputs

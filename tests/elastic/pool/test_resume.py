@@ -1,8 +1,12 @@
-"""Which checkpoint `geartrain run --resume` continues from."""
+"""Which checkpoint `geartrain run --resume` continues from, and which files it sends."""
+
+import signal
 
 import pytest
 
 from tests.elastic.pool.machines import Machines
+
+pytestmark = [pytest.mark.extended, pytest.mark.multi]
 
 # It stands for a Trainer. With the file "broken", it fails before it trains.
 SCRIPT = """
@@ -38,3 +42,19 @@ def test_resume_after_a_run_that_failed_before_it_trained(tmp_path, monkeypatch,
         (project / "broken").unlink()
         run = machines.start("desktop", "run", "--resume", *resumed).wait()
         assert f"continues from {expected}" in run.output
+
+
+KILLING_SCRIPT = """
+import os, pathlib, signal
+if not os.path.exists("model.pt"):
+    with open("model.pt", "wb") as file:
+        file.truncate(600_000_000)  # it takes no space, but is more than `run` would send
+    os.kill(os.getppid(), signal.SIGKILL)
+"""
+
+
+def test_the_outputs_of_a_killed_run_are_not_sent(tmp_path):
+    with Machines(tmp_path) as machines:
+        (machines.folder("desktop") / "train.py").write_text(KILLING_SCRIPT)
+        machines.start("desktop", "run", "train.py").wait(-signal.SIGKILL)
+        machines.start("desktop", "run", "--resume").wait(0)

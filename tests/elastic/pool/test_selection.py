@@ -75,7 +75,7 @@ def test_environments_and_outputs_stay(project):
 
 def test_files_that_a_run_has_created_stay_until_they_are_edited_or_named(project):
     create(project, "model.pt")
-    before = FileSelection(project, [])
+    before = FileSelection(project, []).snapshot()
     create(project, "model.pt", text="x" * 2**21)
     os.utime(project / "model.pt", (time.time() + 1,) * 2)  # the clock of file systems is coarse
     create(project, "results/weights.bin", "table.csv", "written_meanwhile.py")
@@ -83,6 +83,16 @@ def test_files_that_a_run_has_created_stay_until_they_are_edited_or_named(projec
     assert select(project, "--out", "results", outputs=outputs) == {"written_meanwhile.py"}
     os.utime(project / "table.csv", (0, 0))
     assert len(select(project, "results/weights.bin", outputs=outputs)) == 3
+
+
+def test_a_file_that_arrives_after_a_killed_run_is_not_its_output(project):
+    before = FileSelection(project, []).snapshot()
+    create(project, "model.pt")
+    end = (project / "model.pt").stat().st_ctime_ns
+    create(project, "unpacked.csv")
+    while (project / "unpacked.csv").stat().st_ctime_ns <= end:
+        os.utime(project / "unpacked.csv", (0, 0))
+    assert FileSelection(project, []).outputs_since(before, end).keys() == {"model.pt"}
 
 
 def test_paths_in_arguments_are_valid_on_other_machines(project, tmp_path):
