@@ -1,4 +1,4 @@
-"""The backend's reduce-scatter and all-gather, except on Gloo, where the ranks send their shards to each other.
+"""The backend's reduce-scatter and all-gather, except on Gloo, where they are built from sends and receives.
 
 Measured with PyTorch 2.13, Gloo has two faults:
 
@@ -6,6 +6,9 @@ Measured with PyTorch 2.13, Gloo has two faults:
 - Its all-to-all and all-gather take up to twice as long as their bytes need, and so do sends that are posted before
   the receives. A send starts only once the receiver has announced its buffer, and that notice waits behind the
   receiver's own data. Here all receives come first, so both directions of a link are used at once.
+
+The blocking calls use a ring, as the simulator assumes. A ring advances only while its caller waits, so
+`start_reduce_scatter` sends each shard directly to its owner.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.comm.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.comm.collectives.p2p import as_subgroup, post_recv, post_send, wait_all
+from geartrain.comm.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
 
 _TAG = 2**30  # apart from the messages that a strategy itself sends in the same group
@@ -48,11 +52,13 @@ def start_reduce_scatter(output: Tensor, input: Tensor, group: dist.ProcessGroup
 
 
 def reduce_scatter(output: Tensor, input: Tensor, group: dist.ProcessGroup) -> None:
-    """Run `start_reduce_scatter` and wait for the result."""
-    if _runs_on_gloo(input, group):
-        start_reduce_scatter(output, input, group).wait()
-    else:
+    """Like `start_reduce_scatter`, but wait for the result. On Gloo, a copy of `input` holds the partial sums."""
+    if not _runs_on_gloo(input, group):
         reduce_scatter_single(output, input, group=group)  # NCCL runs a blocking call on the caller's stream
+        return
+    sums = input.detach().clone()
+    reduce_scatter_in_place(sums.view(-1), as_subgroup(group, _TAG), shift=0)
+    output.detach().copy_(sums.view(group.size(), *output.shape)[group.rank()])
 
 
 def all_gather(output: Tensor, input: Tensor, group: dist.ProcessGroup) -> None:
@@ -60,10 +66,9 @@ def all_gather(output: Tensor, input: Tensor, group: dist.ProcessGroup) -> None:
     if not _runs_on_gloo(input, group):
         all_gather_single(output, input, group=group)
         return
-    shard = input.detach()
-    received = output.detach().view(group.size(), *shard.shape).unbind()
-    own = received[group.rank()]
-    _ShardExchange([shard] * group.size(), received, group, lambda: own.copy_(shard)).wait()
+    gathered = output.detach()
+    gathered.view(group.size(), *input.shape)[group.rank()].copy_(input.detach())
+    all_gather_in_place(gathered.view(-1), as_subgroup(group, _TAG), shift=0)
 
 
 def _runs_on_gloo(tensor: Tensor, group: dist.ProcessGroup) -> bool:

@@ -29,7 +29,7 @@ def post_recv(tensor: Tensor, source: int, group: dist.ProcessGroup, tag: int = 
 
 
 def post_batched_send_recv(
-    received: Iterable[tuple[Tensor, int]], sent: Iterable[tuple[Tensor, int]], group: dist.ProcessGroup
+    received: Iterable[tuple[Tensor, int]], sent: Iterable[tuple[Tensor, int]], group: dist.ProcessGroup, tag: int = 0
 ) -> list[dist.Work]:
     """Start a batch of receives and sends, each `(tensor, group rank)`, and return the work handles.
 
@@ -39,10 +39,10 @@ def post_batched_send_recv(
     # Post receives first so that each send finds a matching receive.
     for tensor, source in received:
         if tensor.numel():
-            ops.append(dist.P2POp(dist.irecv, tensor, group=group, group_peer=source))
+            ops.append(dist.P2POp(dist.irecv, tensor, group=group, group_peer=source, tag=tag))
     for tensor, dst in sent:
         if tensor.numel():
-            ops.append(dist.P2POp(dist.isend, tensor, group=group, group_peer=dst))
+            ops.append(dist.P2POp(dist.isend, tensor, group=group, group_peer=dst, tag=tag))
     if not ops:
         return []
     return dist.batch_isend_irecv(ops)
@@ -67,11 +67,13 @@ class Subgroup:
         group: Parent process group.
         ranks: Group ranks of the members, in order.
         index: Position of this rank in `ranks`.
+        tag: The tag of all its messages.
     """
 
     group: dist.ProcessGroup
     ranks: Sequence[int]
     index: int
+    tag: int = 0
 
     @property
     def size(self) -> int:
@@ -79,19 +81,19 @@ class Subgroup:
 
     def send(self, tensor: Tensor, dst: int) -> None:
         """Send `tensor` to the member at index `dst`, blocking until the send completes."""
-        wait_all(post_send(tensor, self.ranks[dst], self.group))
+        wait_all(post_send(tensor, self.ranks[dst], self.group, self.tag))
 
     def recv(self, tensor: Tensor, source: int) -> None:
         """Receive into `tensor` from the member at index `source`."""
-        wait_all(post_recv(tensor, self.ranks[source], self.group))
+        wait_all(post_recv(tensor, self.ranks[source], self.group, self.tag))
 
     def exchange(self, outgoing: Tensor, dst: int, incoming: Tensor, source: int) -> None:
         """Send to member `dst` and receive from member `source` concurrently."""
         received = [(incoming, self.ranks[source])]
         sent = [(outgoing, self.ranks[dst])]
-        wait_all(post_batched_send_recv(received, sent, self.group))
+        wait_all(post_batched_send_recv(received, sent, self.group, self.tag))
 
 
-def as_subgroup(group: dist.ProcessGroup) -> Subgroup:
+def as_subgroup(group: dist.ProcessGroup, tag: int = 0) -> Subgroup:
     """Return a `Subgroup` of all ranks of `group`, in rank order."""
-    return Subgroup(group, range(group.size()), group.rank())
+    return Subgroup(group, range(group.size()), group.rank(), tag)
