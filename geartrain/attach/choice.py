@@ -12,7 +12,7 @@ class ChoosesStrategy(Protocol):
     """`StepHooks` that choose a strategy for a user's loop.
 
     Attributes:
-        allows_look_ahead: Set to False if the loop may not take exactly one optimizer step after each backward pass.
+        allows_look_ahead: Set to False once the loop has not stepped each optimizer exactly once after a backward pass.
     """
 
     allows_look_ahead: bool

@@ -168,8 +168,6 @@ class HookDispatcher:
     def register_hooks(self, step_hooks: StepHooks, user_optimizers: Sequence[Optimizer]) -> None:
         """Register all hooks. `user_optimizers` are the loop's optimizers, or a library's wrappers around them."""
         self.step_hooks = step_hooks
-        if isinstance(step_hooks, ChoosesStrategy) and len(self.optimizers) > 1:  # they may take turns at any time
-            step_hooks.allows_look_ahead = False
         self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
         self.user_optimizers = user_optimizers
         owned_objects: list[object] = [*self.optimizers, *user_optimizers, *self._parameters]
@@ -584,12 +582,15 @@ class HookDispatcher:
         self.is_updating = False
 
     def _end_strategy_step(self) -> None:
+        takes_turns = self._has_run_backward and 0 < len(self._stepped_optimizers) < len(self.optimizers)
+        if takes_turns and isinstance(self.step_hooks, ChoosesStrategy):
+            self.step_hooks.allows_look_ahead = False
         self._stepped_optimizers.clear()
         self._grads_synced = False
         self.has_overflow = False
         if self._has_run_backward:
             if self.look_ahead is not None:
-                self.look_ahead.end_step()
+                self.look_ahead.end_step(is_auto=isinstance(self.step_hooks, ChoosesStrategy))
             if self.remaining_steps is not None:
                 self.remaining_steps -= 1
             with self.stopwatch.paused():

@@ -288,15 +288,27 @@ class LookAheadLoop:
         self._stop_if_gradients_changed()
         self.hooks.after_step()
 
-    def end_step(self) -> None:
-        """Call before `StepHooks.after_step`. Raises `RunError` unless all optimizers have stepped."""
+    def end_step(self, *, is_auto: bool) -> None:
+        """Call before `StepHooks.after_step`, with whether `auto` has chosen to look ahead, and not the user.
+
+        If an optimizer has not stepped, `auto` stops looking ahead. Otherwise that raises `RunError`.
+        """
         self._stop_if_gradients_changed()
         step = self.hooks.current
-        if step is not None and not all(step.options) and not self.hooks.is_blocking:
+        if step is None or all(step.options):
+            return
+        if not (is_auto or self.hooks.is_blocking):
             raise RunError(
                 "an optimizer has not stepped, but with delay=1 its gradients would reach it only in the next step.\n"
                 "  step all optimizers after each backward pass, or use delay=0"
             )
+        self._stop_looking_ahead(
+            "gives an optimizer its gradients one step late, but the loop has left out an optimizer's step",
+            "step all optimizers after each backward pass",
+        )
+        for optimizer, options in zip(self.hooks.optimizers, step.options, strict=True):
+            if not options:  # the step in flight still needs them
+                self.after_optimizer_step(optimizer)
 
 
 def _differ(first: Tensor, second: Tensor) -> bool:

@@ -116,6 +116,26 @@ def test_a_node_that_does_not_help_stands_by_and_gets_the_final_model(tmp_path):
     assert first.result == second.result
 
 
+def test_muon_and_adamw_look_ahead(job_server, tmp_path):
+    def script(node):
+        review.SMALL_GRADIENT_BYTES = 0
+        review.JobReview._timing = lambda *arguments: None
+        model = torch.nn.Linear(8, 8)
+        optimizers = [torch.optim.Muon([model.weight]), torch.optim.AdamW([model.bias])]
+        with gt.attach(model, optimizers) as job:
+            for rows in job.shard(DataLoader(range(BATCH * 20), BATCH)):
+                node.on_batch(job, rows)
+                model.zero_grad()
+                model(torch.eye(8)[rows % 8]).square().mean().backward()
+                for optimizer in optimizers:
+                    optimizer.step()
+        return job.step_hooks.changes[-1].strategy, model.weight.tolist()
+
+    first, second = run_nodes(script, job_server, tmp_path)
+    assert first.result[0] == str(rule.LOOK_AHEAD)
+    assert first.result[1] == second.result[1]
+
+
 def test_a_gan_never_looks_ahead(job_server, tmp_path):
     def script(node):
         review.SMALL_GRADIENT_BYTES = 0

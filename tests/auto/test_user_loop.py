@@ -56,28 +56,67 @@ def test_on_a_slow_link_all_choose_alike_and_a_resumed_loop_keeps_that(caplog):
     assert torch.equal(resumed[0], first[0])
 
 
-@pytest.mark.parametrize(("num_optimizers", "delay"), [(1, 1), (2, 0)])
-def test_a_loop_that_shares_one_dataset_looks_ahead_and_prints_its_choice_once(num_optimizers, delay, caplog):
+def one_optimizer(model):
+    return [torch.optim.SGD(model.parameters(), lr=0.1)]
+
+
+def muon_and_adamw(model):
+    matrices = [parameter for parameter in model.parameters() if parameter.dim() == 2]
+    biases = [parameter for parameter in model.parameters() if parameter.dim() == 1]
+    return [torch.optim.Muon(matrices, ns_steps=1), torch.optim.AdamW(biases)]
+
+
+@pytest.mark.parametrize(
+    ("create_optimizers", "last_steps_every", "delay"),
+    [(one_optimizer, 1, 1), (muon_and_adamw, 1, 1), (muon_and_adamw, 2, 0)],
+)
+def test_a_loop_that_shares_one_dataset_looks_ahead_and_prints_its_choice_once(
+    create_optimizers, last_steps_every, delay, caplog
+):
     def main(ctx):
         with fork_rng(0):
             model = mlp()
-        groups = [model] if num_optimizers == 1 else [model[0], model[2]]
-        optimizers = [torch.optim.SGD(group.parameters(), lr=0.1) for group in groups]
+        optimizers = create_optimizers(model)
         with gt.attach(model, optimizers, ctx=ctx) as job:
             loader = job.shard(torch.utils.data.DataLoader(torch.eye(64), batch_size=16))
             for _ in job.epochs(3):
-                for inputs in loader:
+                for index, inputs in enumerate(loader):
                     ctx.clock.sleep(0.05)
                     model.zero_grad()
                     model(inputs).square().mean().backward()
-                    for optimizer in optimizers:
+                    for optimizer in optimizers[:-1]:
                         optimizer.step()
+                    if index % last_steps_every == 0:
+                        optimizers[-1].step()
         return job.step_hooks.chosen, torch.nn.utils.parameters_to_vector(model.parameters())
 
     (chosen, first), (_, second) = SimulatedEngine().run(main, SLOW, workers=2).results
     assert (chosen.codec, chosen.delay) == ("int4", delay)
     assert torch.equal(first, second)
     assert caplog.text.count("Baseline") == 1
+
+
+def test_a_loop_that_later_leaves_out_an_optimizer_stops_looking_ahead():
+    def main(ctx):
+        with fork_rng(0):
+            model = mlp()
+        first, second = (torch.optim.SGD(layer.parameters(), lr=0.1) for layer in (model[0], model[2]))
+        sums = []
+        with gt.attach(model, [first, second], ctx=ctx) as job:
+            for step, inputs in enumerate(job.shard(torch.utils.data.DataLoader(torch.eye(64).repeat(3, 1), 16))):
+                ctx.clock.sleep(0.05)
+                model.zero_grad()
+                model(inputs).square().mean().backward()
+                first.step()
+                if step < 7:
+                    second.step()
+                sums.append((model[0].weight.sum().item(), model[2].weight.sum().item()))
+        return sums, torch.nn.utils.parameters_to_vector(model.parameters())
+
+    with pytest.warns(RuntimeWarning, match="left out an optimizer's step"):
+        (sums, weights), (_, others) = SimulatedEngine().run(main, SLOW, workers=2).results
+    assert torch.equal(weights, others)
+    assert [len(set(layer)) for layer in zip(*sums[6:], strict=True)] == [6, 1]
 
 
 @pytest.mark.parametrize(("wait", "num_hints"), [(0.5, 0), (2.0, 1)])
