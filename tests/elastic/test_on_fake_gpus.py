@@ -4,8 +4,10 @@ import importlib
 import time
 
 import pytest
+import torch
 
 import geartrain as gt
+from geartrain.comm import offload_plan
 from geartrain.common import devices
 from geartrain.common.errors import ConfigurationError
 from geartrain.elastic import replay
@@ -77,6 +79,38 @@ def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, g
     for places in run_job(tmp_path, node):
         own = [place for place in places if not place.startswith("transformers.")]  # it has three in any run
         assert 0 < len(own) <= 4 * MAX_SYNCHRONIZATIONS
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        "diloco:period=2,delay=1,codec=int8,error_feedback=true",
+        "streaming_diloco:period=2,fragments=2,outer_optimizer=torch.optim:Adafactor,offload_state=true",
+    ],
+)
+def test_local_sgd_offloads_only_on_a_node_whose_memory_is_short(strategy, tmp_path):
+    def train(index, short_nodes):
+        streams.stop_host_time()
+        offload_plan.MAX_RESIDENT_NUMEL = 0
+        offload_plan._BUCKETS_PER_MODEL = 3
+        if index in short_nodes:
+            torch.cuda.mem_get_info = lambda device=None: (2**10, 2**34)
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Linear(16, 16), torch.nn.Linear(16, 16)).cuda()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with gt.attach(model, optimizer, strategy=strategy, checkpoint_every=0) as job:
+            for _ in job.steps(6):
+                optimizer.zero_grad()
+                model(torch.ones(16, device="cuda")).square().mean().backward()
+                optimizer.step()
+            fragments = job.step_hooks._fragments.values()
+            places = {tensor.device.type for fragment in fragments for tensor in fragment.host_tensors()}
+        return places, torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+    _, (_, expected) = run_job(tmp_path / "offloaded", lambda index: train(index, short_nodes=(0, 1)))
+    roomy, short = run_job(tmp_path / "mixed", lambda index: train(index, short_nodes=(1,)))
+    assert (roomy[0], short[0]) == ({"cuda"}, {"cpu"})
+    assert roomy[1] == short[1] == pytest.approx(expected, abs=1e-5)
 
 
 def imitate_apple_gpu():

@@ -199,6 +199,11 @@ class OffloadedTensors(FlatTensors):
     def _allocate(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
         return host_memory.host_zeros(numel, dtype, device)
 
+    def move_to_devices(self) -> None:
+        """Keep the buffers on the parameters' devices from now on. Earlier `param_views` keep the old memory."""
+        for index, group in enumerate(self._groups):
+            self._groups[index] = _FlatParameterGroup(group.parameters, group.flat.to(group.parameters[0].device))
+
     def slices(self, *others: FlatTensors) -> Iterator[Sequence[Tensor]]:
         """Yield slices of the parameters, each followed by its view of these buffers and of those of `others`."""
         other_views = [[view for _, view in other.param_views()] for other in others]

@@ -86,7 +86,7 @@ class Fragment:
         self.buffer.share_memory_with(larger.buffer)
         if self.snapshot is not None and larger.snapshot is not None:
             self.snapshot.share_memory_with(larger.snapshot)
-        self._renew_optimizer()
+        self.load_shared_state_dict(self.shared_state_dict())  # the optimizer has views of the old buffer
 
     @property
     def messages(self) -> FlatTensors:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.checkpoint.resharding import reshard_exchange_state
+from geartrain.comm import host_memory
 from geartrain.comm.averaging.flat_tensors import FlatTensors, flat_tensors
 from geartrain.comm.exchange.model_update import ModelClient
 from geartrain.comm.exchange.rounds import Contribution, FlatChannel, RoundRunner
@@ -108,6 +109,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             keeps its optimizer's state between its rounds, which takes memory for each that has been drawn.
         offload_state: above 4 million trained parameters, keep all copies of the model in host memory, and process a
             round in buckets. That needs under 2 bytes of device memory per parameter, but adds copies and latency.
+            An elastic job offloads only on nodes whose device memory is short.
 
     Costs, per worker and round, for M bytes of float32 parameters without a codec: an all-reduce, which on a ring of W
     workers is 2 M (W - 1)/W bytes. Memory: two float32 copies of the model, and one more each for a delayed
@@ -281,7 +283,8 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
         if device_type == "cuda" and self.bucket_numel(parameters) is None:
             return 0
         copies = 1 + (1 + self.keeps_snapshot) / self.fragments + self.exchange_options.exchange_parts.error_feedback
-        if self.outer_momentum and self.exchange != "server":
+        # The momentum is created in the first round, by when the state may have moved to the GPU.
+        if self.outer_momentum and self.exchange != "server" and device_type != "cuda":
             copies += 1
         return int(copies * sum(parameter.numel() * max(4, parameter.element_size()) for parameter in parameters))
 
@@ -498,6 +501,7 @@ class LocalSGDHooks(StepHooks):
         self._model_client: ModelClient | None = None
         if ctx.world_size > ctx.num_workers and strategy.server_holds_model(samples_clients=ctx.changes_clients):
             self._model_client = self._use_server_model()
+        self._may_move_state = ctx.elastic is not None and self._model_client is None
         if strategy.warmup:
             self._open_gradient_channel()
         if strategy.period_seconds is not None:
@@ -523,11 +527,30 @@ class LocalSGDHooks(StepHooks):
 
     def _create_fragments(self) -> dict[int, Fragment]:
         fragments = self._strategy.create_fragments(self._parameters)
+        self._share_round_memory(fragments)
+        return fragments
+
+    def _share_round_memory(self, fragments: dict[int, Fragment]) -> None:
         if self._ctx.elastic is not None and len(fragments) > 1:  # makes room for the copies that undo a round
             largest = max(fragments.values(), key=lambda fragment: sum(len(flat) for flat in fragment.buffer.flats))
             for fragment in fragments.values():
                 fragment.share_round_memory(largest)
-        return fragments
+
+    def _use_room_on_device(self) -> None:
+        """Decide once whether the offloaded fragments fit on the device, and move them. Call after a backward pass."""
+        if not self._may_move_state or self._round is not None:
+            return
+        self._may_move_state = False
+        fragments = [fragment for fragment in self._fragments.values() if type(fragment) is OffloadedFragment]
+        if len(fragments) < len(self._fragments):  # a subclass may have tensors of its own
+            return
+        nbytes = sum(tensor.nbytes for fragment in fragments for tensor in fragment.host_tensors())
+        devices = {parameter.device for parameter in self._parameters}
+        if not all(host_memory.has_room(device, nbytes) for device in devices):
+            return
+        for fragment in fragments:
+            fragment.move_to_devices()
+        self._share_round_memory(self._fragments)
 
     def _create_channel(self, messages: dict[int, FlatTensors]) -> FlatChannel:
         """Return the channel of the changes."""
@@ -579,6 +602,7 @@ class LocalSGDHooks(StepHooks):
             self._guard.loss = loss.detach()
 
     def after_backward(self) -> None:
+        self._use_room_on_device()
         if self._guard is not None:
             self._guard.after_backward()
         if self._strategy.weights == "samples":

@@ -19,9 +19,21 @@ class OffloadedFragment(Fragment):
     """A `Fragment` with a `bucket_numel`. Slices of its tensors visit the device to be combined with the weights.
 
     The outer step runs on the CPU. All its inputs are there, and a user's optimizer may need whole tensors.
+    After `move_to_devices`, the same code works in place on the device, and the messages stay the same.
     """
 
     theta: OffloadedTensors
+    buffer: OffloadedTensors
+    snapshot: OffloadedTensors | None
+
+    def move_to_devices(self) -> None:
+        """Move all tensors, and so the outer step, to the parameters' devices. No round may be open."""
+        state = self.shared_state_dict()
+        self.theta.move_to_devices()
+        self.buffer.move_to_devices()
+        if self.snapshot is not None:
+            self.snapshot.move_to_devices()
+        self.load_shared_state_dict(state)  # gives the new tensors an optimizer
 
     def pack_changes(self, create_generator: Callable[[], torch.Generator]) -> None:
         for weights, theta, change in self.theta.slices(self.buffer):
