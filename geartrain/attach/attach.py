@@ -20,6 +20,7 @@ from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.step_driver import StepDriver
 from geartrain.attach.wrappers import check_model_not_distributed, check_optimizer_not_distributed
 from geartrain.common.errors import StrategyError
+from geartrain.common.resource_limits import MAX_STATE_COPIES, memory_capacity_bytes
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
@@ -107,6 +108,8 @@ def attach(
 
     Raises:
         StrategyError: If the strategy, model and optimizer are incompatible.
+        ConfigurationError: If the strategy's state cannot fit in host memory. The first backward pass raises it if the
+            gradients and the optimizer's state cannot.
 
     Example:
         job = attach(model, optimizer, schedulers=[scheduler])
@@ -145,6 +148,7 @@ def attach(
             skip_unused=skip_unused,
         )
         _check_attachable(strategy, loop, strategy_ctx, on_shards=replicas is not None)
+        _check_memory(strategy, loop, ctx, cleanup)
         check_same_configuration(str(strategy), loop, strategy_ctx)
         broadcast_initial_state(loop, strategy_ctx)
 
@@ -238,6 +242,17 @@ def _add_checkpoints(
     options = LoopCheckpointOptions.parse(folder, every, resume)
     if role.owns_run:
         driver.observer = LoopCheckpointer(driver, scaler, options)
+
+
+def _check_memory(strategy: Strategy, loop: TrainingLoop, ctx: Context, cleanup: ExitStack) -> None:
+    if ctx.control_plane.has_virtual_clock:
+        return
+    capacity = memory_capacity_bytes()
+    copy_bytes = sum(p.numel() * max(4, p.element_size()) for p in trainable_parameters(loop.model))
+    if capacity is not None and MAX_STATE_COPIES * copy_bytes > capacity:
+        from geartrain.attach.memory_check import HostMemoryCheck  # most loops have ample memory
+
+        cleanup.callback(HostMemoryCheck(strategy, loop, capacity).close)
 
 
 def _check_can_own_step(strategy: Strategy, user_optimizers: Sequence[Optimizer]) -> None:

@@ -23,6 +23,9 @@ MAX_RANKS = 2**17
 MAX_SEED = 2**32 - 1
 """The largest seed that every random generator takes, numpy's old one included."""
 
+MAX_STATE_COPIES = 8
+"""If this many copies of the trained weights fit in host memory, the state of a training is not examined."""
+
 # measured on a nearly idle rank
 _BYTES_PER_THREAD = 150_000
 _BYTES_PER_PROCESS = 20_000_000
@@ -40,16 +43,15 @@ def check_int_range(label: str | Option, value: int, minimum: int = 1, maximum: 
     raise ConfigurationError("{}: give an integer from {:,} to {:,}", given, minimum, maximum)
 
 
-def check_memory(required_bytes: float, label: str, advice: str, *, may_swap: bool = False) -> None:
+def check_memory(required_bytes: float, label: str, advice: str) -> None:
     """Raise `ConfigurationError` if less than `required_bytes` of host memory is free.
 
     Args:
         required_bytes: A lower bound on the memory needed.
         label: The consumer of the memory, e.g. "2 copies of the model".
         advice: A remedy to append to the message.
-        may_swap: Whether swap space counts as free.
     """
-    free = memory_capacity_bytes() if may_swap else available_memory_bytes()
+    free = available_memory_bytes()
     if free is not None and required_bytes > free:
         raise ConfigurationError(
             f"{label} need at least {format_memory(required_bytes)} of memory, "

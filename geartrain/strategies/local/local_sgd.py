@@ -25,7 +25,6 @@ from geartrain.comm.exchange.server import compresses_download
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.common.errors import IncompatibleComponents, StrategyError
-from geartrain.common.resource_limits import check_memory
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.hooks import NoOpHooks, StepHooks, TaskLoop, TrainingLoop
@@ -272,13 +271,13 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
                 "  make it the task's optimizer, or use an outer optimizer without an evaluation mode"
             )
 
-    def bucket_numel(self, parameters: Sequence[nn.Parameter]) -> int | None:
+    def bucket_numel(self, parameters: Sequence[Tensor]) -> int | None:
         """Return the largest number of values in a bucket, or None if the state stays on the device."""
         if not self.offload_state:
             return None
         return offload_bucket_numel(sum(parameter.numel() for parameter in parameters))
 
-    def min_host_bytes(self, parameters: Sequence[nn.Parameter], device_type: str) -> int:
+    def min_host_bytes(self, parameters: Sequence[Tensor], device_type: str) -> int:
         """Return a lower bound on the host memory in which a worker keeps its copies of `parameters`."""
         if device_type == "cuda" and self.bucket_numel(parameters) is None:
             return 0
@@ -493,10 +492,6 @@ class LocalSGDHooks(StepHooks):
         self._round: _OpenRound | None = None  # from `_send` until `_merge`
 
         self._parameters = trainable_parameters(loop.model)
-        if not isinstance(loop, TaskLoop) and not ctx.control_plane.has_virtual_clock:  # `train` has checked it
-            host_bytes = strategy.min_host_bytes(self._parameters, self._parameters[0].device.type)
-            advice = "free some memory, or use auto, which needs fewer copies"
-            check_memory(host_bytes, f"the copies of the model in {strategy.name}", advice, may_swap=True)
         self._open_channels(self._create_fragments())
         self._model_client: ModelClient | None = None
         if ctx.world_size > ctx.num_workers and strategy.server_holds_model(samples_clients=ctx.changes_clients):

@@ -87,7 +87,7 @@ class SPARTA(LocalSGD):
     def requirements(self) -> Requirements:
         return replace(super().requirements, position_dependent=True)
 
-    def min_host_bytes(self, parameters: Sequence[nn.Parameter], device_type: str) -> int:
+    def min_host_bytes(self, parameters: Sequence[Tensor], device_type: str) -> int:
         if device_type == "cuda":
             return 0
         return sum(parameter.nbytes for parameter in parameters)  # the shared model; its messages are sparse

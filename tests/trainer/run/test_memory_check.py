@@ -1,5 +1,7 @@
 """A training is refused if, and only if, its state exceeds the machine's memory."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
@@ -76,6 +78,41 @@ def test_a_strategy_holds_at_least_what_it_declares(strategy):
         assert 0 < parse(strategy).min_host_bytes(list(model.parameters()), "cpu") <= sum(t.nbytes for t in tensors)
 
     SimulatedEngine().run(main, load_cluster("ethernet-10g"), workers=2)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "create_optimizer", "has_trained", "bytes_per_parameter"),
+    [
+        ("ddp", torch.optim.SGD, False, 4),
+        ("ddp", partial(torch.optim.AdamW, fused=True), False, 12),
+        ("auto", partial(torch.optim.AdamW, amsgrad=True), False, 16),
+        ("ddp", torch.optim.AdamW, True, 0),
+        ("local_sgd", torch.optim.AdamW, True, 16),
+        ("local_sgd", torch.optim.AdamW, False, 28),  # it copies the unused layer too
+    ],
+)
+def test_attach_needs_what_the_loop_has_yet_to_allocate(
+    strategy, create_optimizer, has_trained, bytes_per_parameter, limit_cgroup
+):
+    def train(free_bytes):
+        used, unused = (nn.Linear(64, 64, bias=False) for _ in range(2))
+        model = nn.ModuleList([used, unused])
+        optimizer = create_optimizer(model.named_parameters())
+        if has_trained:
+            used(torch.ones(64)).sum().backward()
+            optimizer.step()
+        limit_cgroup(free_bytes)
+        with gt.attach(model, optimizer, strategy=strategy):
+            used(torch.ones(64)).sum().backward()
+            optimizer.step()
+
+    try:
+        train(1.01 * bytes_per_parameter * 64**2)
+        if bytes_per_parameter:
+            with pytest.raises(ConfigurationError, match="host memory"):
+                train(0.99 * bytes_per_parameter * 64**2)
+    finally:
+        torch.distributed.destroy_process_group()
 
 
 def test_a_refused_training_has_not_started(limit_cgroup, tmp_path):
