@@ -12,7 +12,7 @@ from typing import Any
 from geartrain.auto import rule
 from geartrain.auto.choice import parse_choice
 from geartrain.auto.limits import can_look_ahead
-from geartrain.auto.review import JobReview, Limits
+from geartrain.auto.review import UNKNOWN_LINKS, JobReview, Limits
 from geartrain.auto.switch import SwitchingHooks
 from geartrain.common.job_record import Advice, ExchangeChange, JobRecord
 from geartrain.common.torch_compat.introspection import tensor_version
@@ -145,8 +145,9 @@ class AdaptiveHooks(SwitchingHooks):
         reason = ""
         if record.exchange_change is not None and record.exchange_change.step == step:
             reason = record.exchange_change.reason
+        default_reason = "the nodes have changed" if strategy.effect == "exact" else UNKNOWN_LINKS
         change = StrategyChange(
-            step=step, strategy=str(strategy), effect=strategy.effect, reason=reason or "the nodes have changed"
+            step=step, strategy=str(strategy), effect=strategy.effect, reason=reason or default_reason
         )
         is_first_inexact = change.effect != "exact" and all(earlier.effect == "exact" for earlier in self._changes)
         self._changes.append(change)

@@ -10,6 +10,7 @@ Nothing is measured on the side, and no node waits for a decision: it travels wi
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from dataclasses import dataclass
 from statistics import fmean, median_low
@@ -22,6 +23,8 @@ from geartrain.core.strategy import Strategy
 from geartrain.elastic.standby import STANDBY_PER_PAUSE
 
 logger = logging.getLogger(__name__)
+
+UNKNOWN_LINKS = "the links are not known to be fast"
 
 # All of these are chosen, not measured.
 SMALL_GRADIENT_BYTES = 2**20  # under a second at 10 Mbit/s
@@ -124,6 +127,7 @@ class JobReview:
         self._fast_nodes = frozenset[str]()  # exact gradients were last found to be best among these
         self._seconds_by_members: dict[frozenset[str], float] = {}  # for the progress of one exact step
         self._last_standby: tuple[tuple[str, ...], float] | None = None  # the nodes, and those seconds with them
+        self._last_trial_step = -math.inf  # of exact gradients
         self._has_hinted = False
 
     def begin_step(self, record: JobRecord, index: int, exchange: Strategy, now: float) -> None:
@@ -152,7 +156,7 @@ class JobReview:
         if has_new_members and members <= self._fast_nodes:
             return Decision(exchange=rule.EXACT)
         if has_new_members and limits.gradient_bytes > SMALL_GRADIENT_BYTES:
-            return Decision(exchange=four_bits, reason="the links are not known to be fast")
+            return Decision(exchange=four_bits, reason=UNKNOWN_LINKS)
         if exchange not in (rule.EXACT, four_bits):
             verb = "can" if four_bits == rule.LOOK_AHEAD else "cannot"
             return Decision(exchange=four_bits, reason=f"these nodes {verb} exchange during the next step")
@@ -252,10 +256,23 @@ class JobReview:
         tried = self._timings.get(rule.EXACT)
         if tried is not None and not _estimate(record, four_bits, timing).beats(tried.step):
             reason = f"four bits took {format_time(timing.step)} a step, against {format_time(tried.step)}"
-        elif tried is not None or not is_link_cheap:
+        elif tried is None and (is_link_cheap or self._can_afford_trial(record, timing)):
+            reason = "the links may be fast enough for exact gradients"
+            self._last_trial_step = record.step
+        else:
             return Decision()
         self._timings[exchange] = timing
         return Decision(exchange=rule.EXACT, reason=reason)
+
+    def _can_afford_trial(self, record: JobRecord, timing: _Timing) -> bool:
+        """Return whether trying exact gradients costs the job at most 2 %, even if the round's time is all transfer.
+
+        It may be none: a round also waits for the codec, and in the background for a CPU that is busy with the step.
+        """
+        if timing.step > rule.MIN_GAIN * timing.compute:  # the link limits even four bits
+            return False
+        trial_steps = _ROUNDS_IF_OBVIOUS * _EXACT_BYTES_RATIO * timing.link / timing.step
+        return STANDBY_PER_PAUSE * trial_steps <= min(_remaining_steps(record), record.step - self._last_trial_step)
 
     def _choose_members(self, record: JobRecord, exchange: Strategy, timing: _Timing) -> Decision:
         seconds = _estimate(record, exchange, timing).time_to_target

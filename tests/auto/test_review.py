@@ -35,6 +35,7 @@ class Job:
     update: float = 0.0
     is_launch_bound: bool = False
     has_growing_traffic: bool = False
+    has_busy_cpu: bool = False
     slow_steps: range = range(0)
     jitter: float = 0.03
     main: dict = field(default_factory=dict)
@@ -77,6 +78,8 @@ class Job:
             if self.has_growing_traffic:
                 link *= 2 * (len(speeds) - 1) / len(speeds)
             link += (2 if step in self.slow_steps else self.latency) * (len(speeds) > 1)
+            if self.has_busy_cpu and exchange == LOOK_AHEAD:  # the background thread runs only now and then
+                link = max(link, 0.9 * compute)
             is_hidden = exchange == LOOK_AHEAD and link < compute
             # A hidden round is committed during the next step.
             commit = self.seconds + (link if exchange == LOOK_AHEAD and not is_hidden else compute + link)
@@ -127,6 +130,22 @@ def test_a_slow_node_is_not_judged_by_the_steps_before_its_share_has_shrunk(slow
 
 def test_a_failed_trial_of_exact_gradients_is_short():
     assert Job([Node(link=0.3)]).run(300).exchanges.count(EXACT) == 2
+
+
+def test_a_long_job_finds_a_fast_link_although_its_background_rounds_wait_for_the_cpu():
+    assert set(Job([Node(link=0.02)], has_busy_cpu=True).run(1000).exchanges[30:]) == {EXACT}
+
+
+@pytest.mark.parametrize(("steps", "num_exact"), [(300, 0), (1000, 2)])
+def test_a_slow_link_is_tried_with_exact_gradients_only_if_that_costs_under_two_percent(steps, num_exact):
+    job = Job([Node(link=3)]).run(steps)
+    assert job.exchanges.count(EXACT) == num_exact
+    assert job.seconds < 1.02 * 0.5 * steps
+
+
+def test_nodes_that_join_one_after_another_do_not_each_cause_a_costly_trial():
+    others = [Node(link=0.8, first_step=step) for step in (0, 50, 100)]
+    assert Job(others).run(2000).exchanges[:150].count(EXACT) == 2
 
 
 def test_a_job_that_could_save_only_seconds_stays_exact():
