@@ -28,7 +28,7 @@ from geartrain.elastic.invite import Invite
 from geartrain.elastic.pool.files import FileSource, KnownHash
 from geartrain.elastic.pool.messages import ChunkRequest, JobOffer, MachineReport, Manifest
 from geartrain.elastic.pool.script import ScriptProcesses, default_num_workers, find_python, is_python
-from geartrain.elastic.pool.selection import FileSelection, Snapshot
+from geartrain.elastic.pool.selection import FileListing, FileSelection
 from geartrain.elastic.pool.speedup import SpeedupMeter
 from geartrain.elastic.protocol import random_id
 from geartrain.elastic.script_environment import (
@@ -78,7 +78,7 @@ class ProjectState(BaseModel):
 
     last_run: RunRequest | None = None
     is_new_experiment: bool = False
-    open_run: Snapshot | None = None
+    open_run: FileListing | None = None
     outputs: dict[str, int] = {}
     hashes: dict[str, KnownHash] = {}
 
@@ -170,7 +170,7 @@ class Launcher:
             if self._state.last_run is None or self._state.last_run.command != self._request.command:
                 self._state.is_new_experiment = not resume
             self._state.last_run = self._request
-            self._state.open_run = self._selection.snapshot()
+            self._state.open_run = self._selection.listing()
             self._state.hashes = self._source.hashes
             self._state.save()
             with tempfile.TemporaryDirectory() as folder:

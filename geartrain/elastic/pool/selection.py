@@ -44,7 +44,7 @@ _SEPARATORS = re.compile(r"([=,:])")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Snapshot:
+class FileListing:
     """The names of the selected files before a run, and the `time.time_ns()` at which they were listed."""
 
     names: frozenset[str]
@@ -116,11 +116,11 @@ class FileSelection:
             "\n".join(f"  {format_size(sizes[name]):>8}  {os.path.relpath(self.files[name])}" for name in largest),
         )
 
-    def snapshot(self) -> Snapshot:
+    def listing(self) -> FileListing:
         """Return what `outputs_since` needs to know of this selection."""
-        return Snapshot(names=frozenset(self.files), time_ns=self._time_ns)
+        return FileListing(names=frozenset(self.files), time_ns=self._time_ns)
 
-    def outputs_since(self, earlier: Snapshot, until_ns: float = math.inf) -> dict[str, int]:
+    def outputs_since(self, earlier: FileListing, until_ns: float = math.inf) -> dict[str, int]:
         """Return `outputs` for the next run, given the files from before a run that had ended by `until_ns`."""
         outputs = {}
         for name, path in self.files.items():

@@ -75,7 +75,7 @@ def test_environments_and_outputs_stay(project):
 
 def test_files_that_a_run_has_created_stay_until_they_are_edited_or_named(project):
     create(project, "model.pt")
-    before = FileSelection(project, []).snapshot()
+    before = FileSelection(project, []).listing()
     create(project, "model.pt", text="x" * 2**21)
     os.utime(project / "model.pt", (time.time() + 1,) * 2)  # the clock of file systems is coarse
     create(project, "results/weights.bin", "table.csv", "written_meanwhile.py")
@@ -86,7 +86,7 @@ def test_files_that_a_run_has_created_stay_until_they_are_edited_or_named(projec
 
 
 def test_a_file_that_arrives_after_a_killed_run_is_not_its_output(project):
-    before = FileSelection(project, []).snapshot()
+    before = FileSelection(project, []).listing()
     create(project, "model.pt")
     end = (project / "model.pt").stat().st_ctime_ns
     create(project, "unpacked.csv")
