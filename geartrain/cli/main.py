@@ -21,7 +21,7 @@ _UNWIND_SECONDS = 0.3  # far more than an exception needs to leave an import
 def main(args: Sequence[str] | None = None) -> None:
     """Run a command and exit with its exit code. User errors print one message, never a traceback."""
     try:
-        with _handle_sigint_during_import():
+        with _handle_sigint_during_import(), _unwrap_interrupt():
             _run_command(list(sys.argv[1:] if args is None else args))
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
@@ -60,6 +60,17 @@ def _handle_sigint_during_import() -> Iterator[None]:
     finally:
         if install_handler:
             signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@contextmanager
+def _unwrap_interrupt() -> Iterator[None]:
+    """Undo the wrapping of Ctrl-C in another error, as by Python 3.11 in `__set_name__` and by pybind11 in imports."""
+    try:
+        yield
+    except (RuntimeError, ImportError) as error:
+        if isinstance(error.__cause__, KeyboardInterrupt):
+            raise KeyboardInterrupt from None
+        raise
 
 
 def _find_importer(frame: FrameType | None) -> FrameType | None:
@@ -104,6 +115,7 @@ def _run_command(args: list[str]) -> None:
     try:
         try:
             with (
+                _unwrap_interrupt(),
                 format_own_warnings_plainly(),
                 trust_command_line_scripts(args, print_notes),
             ):

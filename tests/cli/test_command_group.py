@@ -62,6 +62,17 @@ def test_exit_in_simulated_rank_is_reported(leave, workdir, capsys):
     assert "(worker) exited early, with exit status 0; a rank must return from its program" in out
 
 
+def test_ctrl_c_while_a_class_is_created(monkeypatch):
+    class Field:
+        def __set_name__(self, owner, name):
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("geartrain.cli.app.make_app", lambda _: lambda *_, **__: type("Record", (), {"a": Field()}))
+    with pytest.raises(SystemExit) as caught:
+        main(["list"])
+    assert caught.value.code == 130
+
+
 @pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize("seconds", [0.3, 1.5])
@@ -84,7 +95,7 @@ def test_ctrl_c_while_modules_are_loaded(seconds):
         except subprocess.TimeoutExpired:
             os.killpg(program.pid, signal.SIGKILL)  # or it would train beside all later tests
             raise
-    assert program.returncode == 130
+    assert program.returncode == 130, err
     # A fast machine has already started the first run, which then reports that it stopped.
     assert "Traceback" not in err and ("interrupted" in err or "stopped after" in err)
 
