@@ -28,6 +28,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedCo
 from rich.table import Table
 
 import geartrain as gt
+from benchmarks.common.processes import kill_tree, pinned_to
 from examples import char_lm
 from geartrain.common.result import DisplayItem, Paragraph, Result
 from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters, wrap_text
@@ -252,27 +253,6 @@ def hardware_threads_of(core: int) -> str:
         return Path(f"/sys/devices/system/cpu/cpu{core}/topology/thread_siblings_list").read_text()
     except OSError:
         return str(core)
-
-
-@contextmanager
-def pinned_to(core: int) -> Iterator[None]:
-    """Keep the processes that start in this block on one core. macOS cannot, so there they only have one thread."""
-    with ExitStack() as stack:
-        if hasattr(os, "sched_setaffinity"):
-            stack.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
-            os.sched_setaffinity(0, {core})
-        yield
-
-
-def kill_tree(process: subprocess.Popen[str]) -> None:
-    if process.poll() is not None:
-        return
-    process.send_signal(signal.SIGSTOP)  # or it might start another child
-    with suppress(psutil.Error):
-        for child in psutil.Process(process.pid).children(recursive=True):
-            with suppress(psutil.Error):
-                child.kill()
-    process.kill()
 
 
 def kill_script(join: subprocess.Popen[str]) -> None:

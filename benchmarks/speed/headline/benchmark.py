@@ -1,171 +1,216 @@
-"""Times each method to the final held-out loss of one node.
+"""Times the same job under each method, from its command to its exit, and then evaluates its model.
 
 Finished runs are kept in build/headline, so an interrupted benchmark continues. Delete that folder to measure again.
 """
 
 from __future__ import annotations
 
-import importlib
-import math
+import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from functools import cache, partial
+from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
+from statistics import fmean
 
-import geartrain as gt
-from benchmarks.common.results import File, Header, Outputs
-from benchmarks.faults.nodes import preload_modules
-from benchmarks.speed.headline.curves import Point, first_crossing, load_curve, load_times
-from benchmarks.speed.headline.figure import plot_curves
-from benchmarks.speed.headline.job import FOLDER, SEED, STEPS, STEPS_PER_SNAPSHOT, build_task
-from benchmarks.speed.headline.methods import train_with_auto, train_with_hivemind, train_with_pytorch
-from benchmarks.speed.headline.runs import Method, Scenario, run
+from pydantic import TypeAdapter
 
-INEXACT_STEPS = 160
-"""Inexact methods get a longer schedule, since they would otherwise end above the target."""
+from benchmarks.common.results import ROOT, File, Header, Outputs
+from benchmarks.speed.headline.figure import Bar, plot_times
+from benchmarks.speed.headline.finetune import STEPS
+from benchmarks.speed.headline.job import held_out_loss, write_project
+from benchmarks.speed.headline.runs import Method, Outage, Setting, Timing, run
 
-TIME_LIMIT_RATIO = 1.1
-"""A run on two nodes is stopped after this multiple of the single node's time."""
+FOLDER = ROOT / "build/headline"
+SEEDS = (0, 1, 2)
 
-MAX_SECONDS = 1800
+ONE_NODE = Method(key="one", title="one node", script_method="pytorch", num_nodes=1)
+IDEAL = Method(key="ideal", title="ideal (DDP, fast link)", script_method="pytorch", has_slow_link=False)
+GEARTRAIN = Method(key="geartrain", title="geartrain", script_method="geartrain")
+HIVEMIND = Method(key="hivemind", title="hivemind", script_method="hivemind")
+POWERSGD = Method(key="powersgd", title="DDP with PowerSGD", script_method="powersgd", restarts_all=True)
+DDP = Method(key="ddp", title="PyTorch DDP", script_method="pytorch", restarts_all=True)
+PEERS = (HIVEMIND, POWERSGD, DDP)
 
-SHORT_STEPS = 48
+MIN_PERCENT_OF_IDEAL = 90
+MIN_SLOW_SPEEDUP = 1.1
+MIN_KILLED_SPEEDUP = 1.35
+MAX_EXCESS_LOSS = 0.002
 
-NEAR_TARGET_RATIO = 1.01
-"""The curves are almost flat at the target, so the time to come within 1 % of it is reported too."""
-
-ONE_NODE = Method(key="one", title="one node", train=train_with_pytorch, steps=STEPS, is_exact=True, num_nodes=1)
-IDEAL = Method(
-    key="ideal",
-    title="ideal (DDP, fast link)",
-    train=train_with_pytorch,
-    steps=STEPS,
-    is_exact=True,
-    has_slow_link=False,
-)
-DDP = Method(key="ddp", title="PyTorch DDP", train=train_with_pytorch, steps=STEPS, is_exact=True, restarts_all=True)
-POWERSGD = Method(
-    key="powersgd",
-    title="DDP with PowerSGD",
-    train=partial(train_with_pytorch, powersgd=True),
-    steps=INEXACT_STEPS,
-    restarts_all=True,
-)
-HIVEMIND = Method(key="hivemind", title="hivemind", train=train_with_hivemind, steps=INEXACT_STEPS)
-AUTO = Method(key="auto", title="geartrain auto", train=train_with_auto, steps=INEXACT_STEPS, needs_server=True)
-METHODS = (DDP, POWERSGD, HIVEMIND, AUTO)
-
-EQUAL = Scenario(key="equal", title="Two equal nodes on a slow link")
-SCENARIOS = (
-    EQUAL,
-    Scenario(key="slow", title="The second node has half the speed", is_slow=True),
-    Scenario(key="killed", title="The second node is killed and rejoins", is_killed=True),
-)
+# As fractions of one node's time. The outage lasts a quarter of a run that just meets its target.
+_OUTAGE_START = 1 / 10
+_OUTAGE_LENGTH = 1 / MIN_KILLED_SPEEDUP / 4
 
 
-@cache
-def prepare(steps: int) -> gt.Task:
-    """Return the task, with its model downloaded and all libraries imported."""
-    import huggingface_hub
+class Scenario(Enum):
+    """What the second node is like."""
 
-    task = build_task(steps)
-    task.build_optimizer(task.build_model(SEED))
-    huggingface_hub.constants.HF_HUB_OFFLINE = True  # the nodes have no route to the internet
-    for module in ("geartrain.elastic.node", "geartrain.auto.elastic_run"):
-        importlib.import_module(module)
-    preload_modules()
-    return task
+    EQUAL = "An equal node"
+    SLOW = "A node of half the speed"
+    KILLED = "A node that is down for a quarter of the run"
 
 
-def measure(method: Method, scenario: Scenario, folder: Path, time_limit: float) -> list[Point]:
-    """Run a method unless `folder` already has its run, and return its curve up to `time_limit` seconds."""
-    task = prepare(method.steps)
-    if method.key == HIVEMIND.key:
-        importlib.import_module("hivemind")
-    folder = folder / f"{scenario.key}-{method.key}"
-    run(task, method, scenario, folder, time_limit)
-    return [point for point in load_curve(task, folder) if point.seconds <= time_limit]
+@dataclass(frozen=True, kw_only=True)
+class Run:
+    """A finished run. `loss` is its final held-out loss, or None if it was stopped and extrapolated."""
+
+    timing: Timing
+    loss: float | None
+
+    @property
+    def seconds(self) -> float:
+        return self.timing.total_seconds(STEPS)
 
 
-def seconds_to_target(method: Method, curve: Sequence[Point], target: float) -> float:
-    """Return infinity if the run did not reach the loss `target`."""
-    if method.is_exact:
-        # It repeats the single node's training, so only dropout decides on which side of the target it ends.
-        return curve[-1].seconds if curve[-1].step == STEPS else math.inf
-    return _seconds_to_loss(curve, target)
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """The runs of a method, and those of one node with the same seeds."""
+
+    runs: Sequence[Run]
+    alone: Sequence[Run]
+
+    @property
+    def seconds(self) -> float:
+        return fmean(each.seconds for each in self.runs)
+
+    @property
+    def step_seconds(self) -> float:
+        return fmean(each.timing.step_seconds for each in self.runs)
+
+    @property
+    def first_step_end(self) -> float:
+        return fmean(each.timing.first_step_end for each in self.runs)
+
+    @property
+    def speedup(self) -> float:
+        return fmean(each.seconds for each in self.alone) / self.seconds
+
+    @property
+    def excess_loss(self) -> float | None:
+        """The mean fraction by which the final loss exceeds one node's, or None if it was not measured."""
+        if any(each.loss is None for each in self.runs):
+            return None
+        return fmean(each.loss / alone.loss - 1 for each, alone in zip(self.runs, self.alone, strict=True))
+
+    def beats(self, other: Row) -> bool:
+        """Whether it is both faster and as good. A loss that was not measured counts as one node's."""
+        return self.speedup > other.speedup and (self.excess_loss or 0.0) <= (other.excess_loss or 0.0)
 
 
-def _seconds_to_loss(curve: Sequence[Point], loss: float) -> float:
-    crossing = first_crossing(curve, loss)
-    return math.inf if crossing is None else crossing.seconds
+def measure(setting: Setting, folder: Path) -> Run:
+    """Return the run in `folder`, after making it if necessary."""
+    path = folder / "run.json"
+    if not path.exists():
+        shutil.rmtree(folder, ignore_errors=True)
+        project = folder / "project"
+        write_project(project)
+        timing = run(setting, project)
+        loss = None if setting.is_extrapolated else held_out_loss(project)
+        path.write_bytes(TypeAdapter(Run).dump_json(Run(timing=timing, loss=loss)))
+    return TypeAdapter(Run).validate_json(path.read_bytes())
 
 
-def _format_seconds(seconds: float) -> str:
-    return "not reached" if math.isinf(seconds) else f"{seconds:.0f} s"
+def measure_scenario(scenario: Scenario, method: Method, seed: int) -> Run:
+    outage = None
+    if scenario is Scenario.KILLED:
+        alone = measure_scenario(Scenario.EQUAL, ONE_NODE, seed).seconds
+        outage = Outage(start=_OUTAGE_START * alone, end=(_OUTAGE_START + _OUTAGE_LENGTH) * alone)
+    setting = Setting(
+        method=method,
+        seed=seed,
+        steps=STEPS,
+        is_slow=scenario is Scenario.SLOW,
+        outage=outage,
+        is_extrapolated=_is_extrapolated(scenario, method),
+    )
+    return measure(setting, FOLDER / f"{scenario.name.lower()}-{method.key}-{seed}")
 
 
-def _check_that_all_run() -> Outputs:
-    yield Header("method", "loss after one step")
-    with tempfile.TemporaryDirectory() as folder:
-        for method in METHODS:
-            (point,) = measure(replace(method, steps=3), EQUAL, Path(folder), MAX_SECONDS)
-            yield method.title, f"{point.loss:.3f}"
+def _is_extrapolated(scenario: Scenario, method: Method) -> bool:
+    """DDP's steps all take equally long, and its loss does not depend on the speed of a node."""
+    if method is POWERSGD:
+        return scenario is not Scenario.EQUAL
+    return method in (IDEAL, DDP)
 
 
-def first_steps(quick: bool) -> Outputs:
-    """Compare the start of `auto` with a plain loop's, and its later steps with the ideal's."""
-    steps = STEPS_PER_SNAPSHOT if quick else SHORT_STEPS
-    task = prepare(steps)
-    times = {}
-    with tempfile.TemporaryDirectory() as folder:
-        for method in (replace(ONE_NODE, steps=1), replace(IDEAL, steps=steps), replace(AUTO, steps=steps)):
-            run(task, method, EQUAL, Path(folder) / method.key, MAX_SECONDS)
-            times[method.key] = load_times(Path(folder) / method.key)
-    alone = times[ONE_NODE.key]
-    ideal = times[IDEAL.key]
-    auto = times[AUTO.key]
-
-    yield Header("measure", "baseline, s", "auto, s", "result", "target")
-    yield "the first step ends", f"{alone[1]:.1f}", f"{auto[1]:.1f}", f"{auto[1] - alone[1]:+.1f} s", "+2 s"
-    for first in (1,) if quick else (1, STEPS_PER_SNAPSHOT):
-        ideal_step = (ideal[steps] - ideal[first]) / (steps - first)
-        auto_step = (auto[steps] - auto[first]) / (steps - first)
-        label = f"a step, from {first + 1} to {steps}"
-        yield label, f"{ideal_step:.3f}", f"{auto_step:.3f}", f"{auto_step / ideal_step:.2f}", "1.08"
+def _methods(scenario: Scenario, seed: int) -> Sequence[Method]:
+    if seed == SEEDS[0]:
+        return (IDEAL, GEARTRAIN, *PEERS) if scenario is Scenario.EQUAL else (GEARTRAIN, *PEERS)
+    if scenario is Scenario.EQUAL:
+        return (IDEAL, GEARTRAIN, HIVEMIND)  # the other peers are slower than one node, with any seed
+    return ()
 
 
-def time_to_loss(quick: bool) -> Outputs:
+def time_and_loss(quick: bool) -> Outputs:
     if quick:
         yield from _check_that_all_run()
         return
-    alone = measure(ONE_NODE, EQUAL, FOLDER, MAX_SECONDS)
-    target = alone[-1].loss
-    time_limit = TIME_LIMIT_RATIO * alone[-1].seconds
-    for scenario in SCENARIOS:
-        methods = (IDEAL, *METHODS) if scenario == EQUAL else METHODS
-        curves = {ONE_NODE: alone}
-        for method in methods:
-            curves[method] = measure(method, scenario, FOLDER, time_limit)
-        yield from _report(scenario, curves, target)
+    alone = []
+    runs: dict[Scenario, dict[Method, list[Run]]] = {scenario: {} for scenario in Scenario}
+    for seed in SEEDS:  # the methods take turns, because the machine's speed drifts
+        alone.append(measure_scenario(Scenario.EQUAL, ONE_NODE, seed))
+        for scenario in Scenario:
+            for method in _methods(scenario, seed):
+                runs[scenario].setdefault(method, []).append(measure_scenario(scenario, method, seed))
+    runs[Scenario.EQUAL][ONE_NODE] = alone
+    tables = {}
+    for scenario, by_method in runs.items():
+        tables[scenario] = {method: Row(runs=each, alone=alone[: len(each)]) for method, each in by_method.items()}
+    yield from report(tables)
 
 
-def _report(scenario: Scenario, curves: Mapping[Method, Sequence[Point]], target: float) -> Outputs:
-    near_target = NEAR_TARGET_RATIO * target
-    near_times = {method: _seconds_to_loss(curve, near_target) for method, curve in curves.items()}
-    yield Header(scenario.title, "within 1 %", "at the target", "first step ends", "later steps", "last loss (step)")
-    labels = {}
-    for method in sorted(near_times, key=near_times.get):
-        first, *_, last = curves[method]
-        labels[method] = f"{method.title}: {_format_seconds(near_times[method])}"
-        yield (
-            method.title,
-            _format_seconds(near_times[method]),
-            _format_seconds(seconds_to_target(method, curves[method], target)),
-            f"{first.seconds:.0f} s",
-            f"{(last.seconds - first.seconds) / (last.step - first.step):.2f} s",
-            f"{last.loss:.3f} ({last.step})",
-        )
-    path = f"docs/images/headline-{scenario.key}.svg"
-    yield File(path, plot_curves(scenario.title, curves, labels, near_target))
-    yield f"![The held-out loss of each method against wall time](../{path})"
+def _check_that_all_run() -> Outputs:
+    yield Header("method", "loss after three steps")
+    with tempfile.TemporaryDirectory() as folder:
+        for method in (GEARTRAIN, *PEERS):
+            result = measure(Setting(method=method, seed=0, steps=3), Path(folder) / method.key)
+            yield method.title, f"{result.loss:.3f}"
+
+
+def report(tables: Mapping[Scenario, Mapping[Method, Row]]) -> Outputs:
+    """Yield a table for each scenario, one of the targets, and the README's figure."""
+    for scenario, rows in tables.items():
+        yield Header(scenario.value, "whole command, s", "speedup", "step, s", "final loss", "against one node")
+        for method, row in sorted(rows.items(), key=lambda item: -item[1].speedup):
+            seconds = ", ".join(f"{each.seconds:.0f}" for each in row.runs)
+            cells = (f"{row.speedup:.2f}", f"{row.step_seconds:.3f}")
+            if row.excess_loss is None:
+                yield method.title, f"{seconds} (extrapolated)", *cells, "-", "-"
+            else:
+                losses = ", ".join(f"{each.loss:.4f}" for each in row.runs)
+                yield method.title, seconds, *cells, losses, _format_excess(row.excess_loss)
+    yield from _report_targets(tables)
+
+    bars = []
+    for method, row in tables[Scenario.EQUAL].items():
+        if method is ONE_NODE:
+            bars.append(Bar(label="one machine", seconds=row.seconds, note=""))
+        elif method is not IDEAL:
+            note = "extrapolated" if row.excess_loss is None else f"loss {_format_excess(row.excess_loss)}"
+            bars.append(Bar(label=method.title, seconds=row.seconds, note=note, is_ours=method is GEARTRAIN))
+    yield File("docs/images/headline.svg", plot_times(bars))
+
+
+def _report_targets(tables: Mapping[Scenario, Mapping[Method, Row]]) -> Outputs:
+    ours = tables[Scenario.EQUAL][GEARTRAIN]
+    ideal = tables[Scenario.EQUAL][IDEAL]
+    alone = tables[Scenario.EQUAL][ONE_NODE]
+    better = []
+    for scenario, rows in tables.items():
+        for peer in PEERS:
+            if rows[peer].beats(rows[GEARTRAIN]):
+                better.append(f"{peer.title} ({scenario.name.lower()})")
+
+    yield Header("geartrain", "measured", "target")
+    percent = 100 * ours.speedup / ideal.speedup
+    yield "speedup with an equal node, of the ideal's", f"{percent:.0f} %", f"{MIN_PERCENT_OF_IDEAL} %"
+    for scenario, target in ((Scenario.SLOW, MIN_SLOW_SPEEDUP), (Scenario.KILLED, MIN_KILLED_SPEEDUP)):
+        yield f"speedup with {scenario.value.lower()}", f"{tables[scenario][GEARTRAIN].speedup:.2f}", f"{target:.2f}"
+    yield "final loss with an equal node", _format_excess(ours.excess_loss), _format_excess(MAX_EXCESS_LOSS)
+    yield "peers that are both faster and as good", ", ".join(better) or "none", "none"
+    yield "a step, against the ideal's", f"{ours.step_seconds / ideal.step_seconds:.2f}", "1.08"
+    yield "the first step ends, after one node's", f"{ours.first_step_end - alone.first_step_end:+.1f} s", "+2 s"
+
+
+def _format_excess(fraction: float) -> str:
+    return f"{100 * fraction:+.2f} %"

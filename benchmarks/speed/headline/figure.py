@@ -1,62 +1,56 @@
-"""Plots the held-out loss against wall time."""
+"""The README's bar chart of the time that each method takes."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 import altair as alt
 
-from benchmarks.speed.headline.curves import Point
-from benchmarks.speed.headline.runs import MBIT, ROUND_TRIP_SECONDS, Method
+from benchmarks.speed.headline.finetune import STEPS
+from benchmarks.speed.headline.runs import MBIT, ROUND_TRIP_SECONDS
 from geartrain.reports.charts import COLORS, PALETTE
 from geartrain.reports.rendering import render_svg
 
 _FONT_SIZE = 14
-_COLORS = {
-    "auto": PALETTE[2],
-    "ideal": "#b4bcc6",
-    "one": COLORS["text"],
-    "hivemind": PALETTE[4],
-    "powersgd": PALETTE[3],
-    "ddp": PALETTE[0],
-}
+_GRAY = "#b4bcc6"
 
 
-def plot_curves(
-    title: str, curves: Mapping[Method, Sequence[Point]], labels: Mapping[Method, str], target: float
-) -> str:
-    """Return an SVG image. The legend has the order of `labels`."""
+@dataclass(frozen=True, kw_only=True)
+class Bar:
+    """One method. `note` follows its time."""
+
+    label: str
+    seconds: float
+    note: str
+    is_ours: bool = False
+
+
+def plot_times(bars: Sequence[Bar]) -> str:
+    """Return an SVG image, with the shortest bar first."""
     rows = []
-    for method, curve in curves.items():
-        width = 4 if method.key == "auto" else 2
-        # The loss after the first step is far above the others, and would flatten all curves.
-        for point in curve[1:]:
-            rows.append({"method": labels[method], "seconds": point.seconds, "loss": point.loss, "width": width})
-    colors = alt.Scale(domain=list(labels.values()), range=[_COLORS[method.key] for method in labels])
-    y = alt.Y("loss:Q", title="held-out loss", scale=alt.Scale(zero=False, nice=False, padding=10))
-    lines = alt.Chart({"values": rows}).mark_line()
-    lines = lines.encode(
-        y,
-        alt.X("seconds:Q", title="wall time in seconds", scale=alt.Scale(zero=True, nice=False)),
-        alt.Color("method:N", scale=colors, title="Time to the dashed line"),
-        alt.StrokeWidth("width:Q", scale=None),
+    for bar in sorted(bars, key=lambda bar: bar.seconds):
+        text = f"{bar.seconds:,.0f} s"
+        if bar.note:
+            text += f", {bar.note}"
+        color = PALETTE[2] if bar.is_ours else _GRAY
+        rows.append({"label": bar.label, "seconds": bar.seconds, "text": text, "color": color})
+    base = alt.Chart({"values": rows}).encode(
+        alt.Y("label:N", sort=None, title=None, axis=alt.Axis(ticks=False, domain=False, labelPadding=8)),
+        alt.X("seconds:Q", axis=None, scale=alt.Scale(nice=False)),
     )
-    goal = alt.Chart({"values": [{"loss": target}]}).encode(y)
-    rule = goal.mark_rule(strokeDash=[5, 4], color=COLORS["muted"])
-    caption = goal.mark_text(
-        text="one node's final loss + 1 %", x=6, dy=12, align="left", fontSize=_FONT_SIZE, color=COLORS["muted"]
-    )
+    marks = base.mark_bar(size=20).encode(alt.Color("color:N", scale=None))
+    texts = base.mark_text(align="left", dx=6, fontSize=_FONT_SIZE, color=COLORS["text"]).encode(alt.Text("text:N"))
     subtitle = (
-        f"Measured: distilgpt2 with LoRA, one CPU core per node, {MBIT} Mbit/s, "
+        f"Measured: distilgpt2 with LoRA, {STEPS} steps, one CPU core per machine, {MBIT} Mbit/s, "
         f"{1000 * ROUND_TRIP_SECONDS:.0f} ms round trips"
     )
-    chart = alt.layer(rule, caption, lines).properties(title=alt.Title(title, subtitle=subtitle), width=460, height=240)
-    padding = {"left": 14, "top": 14, "bottom": 14, "right": 44}  # a browser's font may be wider than the renderer's
+    title = alt.Title("The same fine-tune on two machines, from command to exit", subtitle=subtitle)
+    chart = alt.layer(marks, texts).properties(title=title, width=400, height=alt.Step(28))
+    padding = {"left": 24, "top": 14, "bottom": 14, "right": 34}  # a browser's font may be wider than the renderer's
     chart = chart.configure(background="white", padding=padding).configure_view(stroke=None)
-    fonts = {"labelFontSize": _FONT_SIZE, "titleFontSize": _FONT_SIZE}
-    chart = chart.configure_axis(grid=False, tickCount=5, titleFontWeight="normal", **fonts)
-    chart = chart.configure_legend(labelLimit=0, titleLimit=0, rowPadding=8, symbolStrokeWidth=4, **fonts)
+    chart = chart.configure_axis(labelFontSize=_FONT_SIZE)
     chart = chart.configure_title(
-        anchor="start", fontSize=18, offset=14, subtitleFontSize=_FONT_SIZE, subtitleColor=COLORS["muted"]
+        anchor="start", fontSize=17, offset=12, subtitleFontSize=_FONT_SIZE - 1, subtitleColor=COLORS["muted"]
     )
     return render_svg(chart)

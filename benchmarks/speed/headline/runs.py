@@ -2,33 +2,25 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import os
-import shutil
-import signal
+import subprocess
 import sys
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-import torch
-
-import geartrain as gt
-from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
-from benchmarks.speed.headline.job import SEED, Recorder
-from benchmarks.speed.headline.methods import Node
+from benchmarks.common.processes import kill_tree, pinned_to
+from benchmarks.common.wan import Wan
 
 MBIT = 20
 ROUND_TRIP_SECONDS = 0.08
-KILL_SECONDS = 60
-REJOIN_SECONDS = 90
+TIMED_SECONDS = 30
+"""How long a run that is extrapolated trains on both nodes, after their last start."""
 
-# Nodes are forked, so the clock starts with the libraries imported and the text tokenized.
-_PROCESSES = multiprocessing.get_context("fork")
+_MAX_SECONDS = 3600
+_GEARTRAIN = [sys.executable, "-m", "geartrain"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,147 +29,240 @@ class Method:
 
     Attributes:
         key: The name of its folder.
-        steps: The length of its run and of its learning rate schedule.
-        is_exact: Whether it computes the same updates as one node.
+        script_method: The first argument of `finetune.py`.
         restarts_all: Whether all nodes restart when one fails or returns, as under torchrun.
     """
 
     key: str
     title: str
-    train: Callable[[Node], None]
-    steps: int
-    is_exact: bool = False
+    script_method: str
     num_nodes: int = 2
     has_slow_link: bool = True
-    needs_server: bool = False
     restarts_all: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scenario:
-    """What happens to the second node.
+class Outage:
+    """When the second node gets SIGKILL, and when it is started again, in seconds since the command."""
+
+    start: float
+    end: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setting:
+    """One run.
 
     Attributes:
-        is_slow: It shares its core with a busy process.
-        is_killed: It gets SIGKILL after `KILL_SECONDS`, and starts again after `REJOIN_SECONDS`.
+        is_slow: Whether the second node shares its core with a busy process.
+        is_extrapolated: Whether it is stopped after `TIMED_SECONDS`.
     """
 
-    key: str
-    title: str
+    method: Method
+    seed: int
+    steps: int
     is_slow: bool = False
-    is_killed: bool = False
+    outage: Outage | None = None
+    is_extrapolated: bool = False
 
 
-def run(task: gt.Task, method: Method, scenario: Scenario, folder: Path, time_limit: float) -> None:
-    """Train, and leave the snapshots and the nodes' logs in `folder`. A run that has finished there is not repeated.
+@dataclass(frozen=True, kw_only=True)
+class Timing:
+    """The first node's times, in seconds since its command.
 
-    Args:
-        time_limit: The seconds after which the nodes are stopped.
+    Attributes:
+        step_ends: By the number of completed steps, since its last start.
+        exit: When the command ended, or None if it was stopped.
+    """
+
+    step_ends: dict[int, float]
+    exit: float | None
+
+    @property
+    def first_step_end(self) -> float:
+        return min(self.step_ends.values())
+
+    @property
+    def step_seconds(self) -> float:
+        """The mean time of the steps after the second. PowerSGD does not compress the first two."""
+        first = sorted(self.step_ends)[1]
+        last = max(self.step_ends)
+        return (self.step_ends[last] - self.step_ends[first]) / (last - first)
+
+    def total_seconds(self, steps: int) -> float:
+        """Return the time to the exit. If the run was stopped, return the time at which `steps` would have ended."""
+        if self.exit is not None:
+            return self.exit
+        last = max(self.step_ends)
+        return self.step_ends[last] + (steps - last) * self.step_seconds
+
+
+def run(setting: Setting, project: Path) -> Timing:
+    """Train in the folder `project`, and leave the nodes' logs beside it.
 
     Raises:
         RuntimeError: If a node fails.
     """
-    finished = folder / "finished"
-    if finished.exists():
-        return
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
     with ExitStack() as stack:
         wan = stack.enter_context(Wan())
-        for rank in range(method.num_nodes):
-            if method.has_slow_link:
+        for rank in range(setting.method.num_nodes):
+            if setting.method.has_slow_link:
                 wan.add(f"node-{rank}", delay=ROUND_TRIP_SECONDS / 4, mbit=MBIT)
             else:
                 wan.add(f"node-{rank}")
-        if method.needs_server:
-            stack.enter_context(wan.call(ROUTER, partial(gt.serve, f"{ROUTER_ADDRESS}:0", folder / "job")))
-        if scenario.is_slow:
-            busy = wan.popen(ROUTER, ["sh", "-c", "while :; do :; done"])
-            os.sched_setaffinity(busy.pid, [_core(1)])
-        nodes = _Nodes(task, method, scenario, folder, wan)
-        stack.callback(nodes.kill_all)
-        nodes.start_all(method.num_nodes)
-        if scenario.is_killed:
-            nodes.kill_and_restart_second()
-        nodes.wait(time_limit)
-    finished.touch()
-
-
-def _core(rank: int) -> int:
-    return sorted(os.sched_getaffinity(0))[rank]
-
-
-class _Nodes:
-    """The processes of one run."""
-
-    def __init__(self, task: gt.Task, method: Method, scenario: Scenario, folder: Path, wan: Wan) -> None:
-        self._method = method
-        self._folder = folder
-        self._wan = wan
-        self._launch = 0
-        self._processes: dict[int, BaseProcess] = {}
-        self._start_time = time.monotonic()
-        self._make_node = partial(
-            Node,
-            task=task,
-            folder=folder,
-            steps=method.steps,
-            expects_failure=scenario.is_killed,
-            recorder=Recorder(folder=folder, start=self._start_time),
-            samples=_PROCESSES.Value("i", 0),
-        )
-
-    def start_all(self, num_nodes: int) -> None:
-        for rank in range(num_nodes):
-            self._start(rank, num_nodes)
-
-    def kill_all(self) -> None:
-        for rank in list(self._processes):
-            self._kill(rank)
-
-    def kill_and_restart_second(self) -> None:
-        """PyTorch gets a perfect launcher, which notices each change at once."""
-        time.sleep(KILL_SECONDS)
-        self._kill(1)
-        self._launch += 1
-        if self._method.restarts_all:
-            self.kill_all()
-            self.start_all(1)
-        time.sleep(REJOIN_SECONDS - KILL_SECONDS)
-        self._launch += 1
-        if self._method.restarts_all:
-            self.kill_all()
-            self.start_all(2)
+        machines = _Machines(wan, project, stack)
+        if setting.is_slow:
+            machines.start(1, ["sh", "-c", "while :; do :; done"])
+        launcher: _Pool | _Ranks
+        if setting.method.script_method == "geartrain":
+            launcher = _Pool(setting, machines)
         else:
-            self._start(1, 2)
+            launcher = _Ranks(setting, machines)
 
-    def wait(self, time_limit: float) -> None:
-        for rank, process in self._processes.items():
-            # `join` would also wait for the node's own children.
-            while process.is_alive() and time.monotonic() < self._start_time + time_limit:
-                time.sleep(0.2)
-            if process.exitcode:
-                raise RuntimeError(f"node {rank} has the exit code {process.exitcode}; see its log in {self._folder}")
+        begin = time.monotonic()
+        launcher.start()
+        if setting.outage is not None:
+            time.sleep(setting.outage.start)
+            launcher.kill_second()
+            time.sleep(setting.outage.end - setting.outage.start)
+            launcher.restart_second()
 
-    def _start(self, rank: int, num_nodes: int) -> None:
-        address = self._wan.address(f"node-{rank}")
-        node = self._make_node(rank=rank, num_nodes=num_nodes, launch=self._launch, address=address)
-        self._processes[rank] = _PROCESSES.Process(target=self._train, args=(node,))
-        self._processes[rank].start()
+        exit_seconds = None
+        if setting.is_extrapolated:
+            machines.wait_until(lambda: len(_read_steps(project)) >= 2, launcher.first)
+            time.sleep(TIMED_SECONDS)
+        else:
+            launcher.first.wait(_MAX_SECONDS)
+            exit_seconds = time.monotonic() - begin
+        if launcher.first.poll() or launcher.second_has_failed():
+            raise RuntimeError(f"a node has failed; see the logs in {project.parent}")
+    step_ends = {step: clock - begin for step, clock in _read_steps(project).items()}
+    return Timing(step_ends=step_ends, exit=exit_seconds)
 
-    def _train(self, node: Node) -> None:
-        os.setpgrp()
-        os.sched_setaffinity(0, [_core(node.rank)])
-        self._wan.enter(f"node-{node.rank}")
-        with open(node.folder / f"node-{node.rank}.log", "a") as log:
-            os.dup2(log.fileno(), sys.stdout.fileno())
-            os.dup2(log.fileno(), sys.stderr.fileno())
-        torch.manual_seed(SEED + node.rank)
-        self._method.train(node)
 
-    def _kill(self, rank: int) -> None:
-        process = self._processes.pop(rank)
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.kill()  # it may not have its own group yet
-        process.join()
+def _read_steps(project: Path) -> dict[int, float]:
+    path = project / "steps.txt"
+    if not path.exists():
+        return {}
+    rows = [line.split() for line in path.read_text().splitlines()]
+    return {int(step): float(clock) for step, clock in rows}
+
+
+def _script(setting: Setting) -> list[str]:
+    return ["finetune.py", setting.method.script_method, f"--seed={setting.seed}", f"--steps={setting.steps}"]
+
+
+class _Machines:
+    """Starts commands on the nodes. They end, with all their descendants, when `stack` does."""
+
+    def __init__(self, wan: Wan, project: Path, stack: ExitStack) -> None:
+        self.wan = wan
+        self.project = project
+        self._stack = stack
+
+    def log_path(self, rank: int) -> Path:
+        return self.project.parent / f"node-{rank}.log"
+
+    def start(self, rank: int, command: Sequence[str]) -> subprocess.Popen:
+        environment = os.environ | {
+            "GEARTRAIN_POOL": str(self.project.parent / f"pool-{rank}"),
+            "HF_HUB_OFFLINE": "1",
+            "OMP_NUM_THREADS": "1",
+            "PYTHONUNBUFFERED": "1",
+        }
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        with pinned_to(sorted(os.sched_getaffinity(0))[rank]), self.log_path(rank).open("a") as log:
+            process = subprocess.Popen(
+                [*self.wan.prefix(f"node-{rank}"), *command],
+                cwd=self.project,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,  # Linux divides a core evenly among sessions, however many threads each has
+            )
+        self._stack.callback(process.wait)
+        self._stack.callback(kill_tree, process)
+        return process
+
+    def wait_until(self, condition: Callable[[], bool], process: subprocess.Popen) -> None:
+        deadline = time.monotonic() + _MAX_SECONDS
+        while not condition():
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"a node did not start; see the logs in {self.project.parent}")
+            time.sleep(0.2)
+
+
+class _Ranks:
+    """Starts the script on both nodes at once. PyTorch gets a perfect launcher, which notices each change at once."""
+
+    first: subprocess.Popen
+
+    def __init__(self, setting: Setting, machines: _Machines) -> None:
+        self._setting = setting
+        self._machines = machines
+        self._launch = 0
+        self._second: subprocess.Popen | None = None
+
+    def start(self) -> None:
+        num_nodes = self._setting.method.num_nodes
+        self.first = self._start_rank(0, num_nodes)
+        if num_nodes > 1:
+            self._second = self._start_rank(1, num_nodes)
+
+    def kill_second(self) -> None:
+        kill_tree(self._second)
+        self._launch += 1
+        if self._setting.method.restarts_all:
+            self._restart_first(num_nodes=1)
+
+    def restart_second(self) -> None:
+        self._launch += 1
+        if self._setting.method.restarts_all:
+            self._restart_first(num_nodes=2)
+        self._second = self._start_rank(1, 2)
+
+    def second_has_failed(self) -> bool:
+        return self._second is not None and bool(self._second.poll())
+
+    def _restart_first(self, num_nodes: int) -> None:
+        kill_tree(self.first)
+        self.first.wait()
+        (self._machines.project / "steps.txt").unlink(missing_ok=True)
+        self.first = self._start_rank(0, num_nodes)
+
+    def _start_rank(self, rank: int, num_nodes: int) -> subprocess.Popen:
+        address = self._machines.wan.address(f"node-{rank}")
+        options = [f"--rank={rank}", f"--nodes={num_nodes}", f"--launch={self._launch}", f"--address={address}"]
+        if self._setting.outage is not None:
+            options.append("--checkpoint")
+        return self._machines.start(rank, [sys.executable, *_script(self._setting), *options])
+
+
+class _Pool:
+    """Types the README's commands. The constructor adds the second machine, which a user does only once."""
+
+    first: subprocess.Popen
+
+    def __init__(self, setting: Setting, machines: _Machines) -> None:
+        self._setting = setting
+        self._machines = machines
+        # `invite` would start this server in the background, where it would outlive the benchmark.
+        server = machines.start(0, [*_GEARTRAIN, "serve", "--address", machines.wan.address("node-0")])
+        machines.wait_until(lambda: bool(machines.log_path(0).read_text()), server)
+        machines.start(0, [*_GEARTRAIN, "invite", "second"]).wait()
+        (invite,) = (word for word in machines.log_path(0).read_text().split() if word.startswith("gt1-"))
+        self._join = machines.start(1, [*_GEARTRAIN, "join", invite])
+        machines.wait_until(lambda: "Connected" in machines.log_path(1).read_text(), self._join)
+
+    def start(self) -> None:
+        self.first = self._machines.start(0, [*_GEARTRAIN, "run", *_script(self._setting)])
+
+    def kill_second(self) -> None:
+        kill_tree(self._join)
+
+    def restart_second(self) -> None:
+        self._join = self._machines.start(1, [*_GEARTRAIN, "join"])
+
+    def second_has_failed(self) -> bool:
+        return self._join.poll() is not None

@@ -1,0 +1,251 @@
+"""The script that every node runs: distilgpt2 with LoRA, for one pass over `STEPS` batches of train.txt.
+
+It stands alone, because `geartrain run` sends it to the second node. Only `train_with_geartrain` imports geartrain.
+The first node writes steps.txt, with the `time.monotonic()` of each step's end, and the trained adapters.pt.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from peft import LoraConfig, get_peft_model
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+MODEL = "distilbert/distilgpt2"
+STEPS = 384
+BATCH = 8
+SEQ_LEN = 32
+LORA_RANK = 16
+
+LEARNING_RATE = 0.002
+"""It decays linearly to zero. Without decay, 64 steps on one node ended at 4.51; with half, 4.54; with twice, 4.64."""
+
+POWERSGD_RANK = 4
+HIVEMIND_STEPS_PER_AVERAGE = 16
+HIVEMIND_MATCHMAKING_SECONDS = 3.0
+"""The shortest that its documentation suggests. With the default of 15, it would average only a few times."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """The command line. geartrain needs only the first three.
+
+    Attributes:
+        launch: How often the benchmark has restarted nodes in this run.
+        address: The node's IP address.
+        checkpoint: Whether PyTorch saves after each step, because a node will be killed.
+    """
+
+    method: str
+    seed: int
+    steps: int
+    rank: int
+    nodes: int
+    launch: int
+    address: str
+    checkpoint: bool
+
+
+def build_model() -> nn.Module:
+    config = LoraConfig(
+        task_type="CAUSAL_LM", r=LORA_RANK, lora_alpha=2 * LORA_RANK, target_modules="all-linear", fan_in_fan_out=True
+    )
+    return get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), config).train()
+
+
+def adapters(model: nn.Module) -> dict[str, nn.Parameter]:
+    return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+
+
+def read_sequences(path: Path) -> Tensor:
+    """Return the tokens of a text, with the shape (sequences, `SEQ_LEN`)."""
+    tokens = AutoTokenizer.from_pretrained(MODEL)(path.read_text(encoding="utf-8"), verbose=False)["input_ids"]
+    return torch.tensor(tokens).unfold(0, SEQ_LEN, SEQ_LEN)
+
+
+def compute_loss(model: nn.Module, sequences: Tensor) -> Tensor:
+    return model(input_ids=sequences, labels=sequences, use_cache=False).loss
+
+
+def build_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(adapters(model).values(), lr=LEARNING_RATE)
+
+
+def backward(model: nn.Module, sequences: Tensor) -> None:
+    model.zero_grad()
+    compute_loss(model, sequences).backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+
+
+def set_learning_rate(optimizer: torch.optim.Optimizer, completed: int, steps: int) -> None:
+    """Follow the schedule. hivemind would advance a scheduler only when it averages."""
+    for group in optimizer.param_groups:
+        group["lr"] = LEARNING_RATE * max(0.0, 1 - completed / steps)
+
+
+def record_step(step: int) -> None:
+    with open("steps.txt", "a") as log:
+        print(step, time.monotonic(), file=log)
+
+
+def save_atomically(value: object, name: str) -> None:
+    """A node may be killed at any time."""
+    torch.save(value, f"{name}.partial")
+    os.rename(f"{name}.partial", name)
+
+
+def train_with_geartrain(model: nn.Module, batches: Tensor, options: Options) -> None:
+    """Run a plain loop with the README's five lines, and default options."""
+    import geartrain as gt
+
+    optimizer = build_optimizer(model)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, options.steps)
+    job = gt.attach(model, optimizer, schedulers=[scheduler])
+    loader = job.shard(DataLoader(batches.flatten(0, 1), BATCH))
+    for _ in job.epochs(1):
+        for sequences in loader:
+            backward(model, sequences)
+            optimizer.step()
+            scheduler.step()
+            if job.is_main:
+                record_step(scheduler.last_epoch)
+    job.finish()
+    if job.is_main:
+        save_atomically(adapters(model), "adapters.pt")
+
+
+def wrap_in_ddp(model: nn.Module, options: Options) -> nn.Module:
+    os.environ["GLOO_SOCKET_IFNAME"] = "wan"
+    store = Path(f"store-{options.launch}").resolve()
+    dist.init_process_group("gloo", init_method=store.as_uri(), rank=options.rank, world_size=options.nodes)
+    # Small buckets overlap the all-reduce with the backward pass. PowerSGD has several all-reduces per bucket.
+    bucket_megabytes = 25 if options.method == "powersgd" else 1
+    # The ranks have equal weights, and sending the frozen ones would take minutes.
+    wrapped = DistributedDataParallel(model, init_sync=False, bucket_cap_mb=bucket_megabytes)
+    if options.method == "powersgd":
+        state = PowerSGDState(None, matrix_approximation_rank=POWERSGD_RANK, start_powerSGD_iter=2)
+        wrapped.register_comm_hook(state, powerSGD_hook)
+    return wrapped
+
+
+def train_with_pytorch(model: nn.Module, batches: Tensor, options: Options) -> None:
+    """Run a plain loop, with DDP if there are two nodes. It resumes from the run's checkpoint, if any."""
+    optimizer = build_optimizer(model)
+    completed = 0
+    if Path("checkpoint.pt").exists():
+        checkpoint = torch.load("checkpoint.pt")
+        model.load_state_dict(checkpoint["adapters"], strict=False)
+        optimizer.load_state_dict(checkpoint["optimizer"])
+        completed = checkpoint["step"]
+    wrapped = model
+    if options.nodes > 1:
+        wrapped = wrap_in_ddp(model, options)
+    for step in range(completed, options.steps):
+        set_learning_rate(optimizer, step, options.steps)
+        backward(wrapped, batches[step].chunk(options.nodes)[options.rank])
+        optimizer.step()
+        if options.rank == 0:
+            record_step(step + 1)
+        if options.rank == 0 and options.checkpoint:
+            checkpoint = {"step": step + 1, "adapters": adapters(model), "optimizer": optimizer.state_dict()}
+            save_atomically(checkpoint, "checkpoint.pt")
+    if options.rank == 0:
+        save_atomically(adapters(model), "adapters.pt")
+    if options.nodes > 1:
+        dist.barrier()
+        dist.destroy_process_group()
+
+
+def take_number() -> int:
+    """Return 0, 1, 2 and so on, counting the calls of all nodes. hivemind has no exact count of its own."""
+    with open("counter", "ab", buffering=0) as counter:
+        counter.write(b".")
+        return counter.tell() - 1
+
+
+def train_with_hivemind(model: nn.Module, batches: Tensor, options: Options) -> None:
+    """Take local steps and average in the background, as in hivemind's quick start, with 16-bit messages."""
+    import hivemind
+
+    peers = []
+    if options.rank > 0:
+        while not Path("peer.pt").exists():
+            time.sleep(0.05)
+        peers = torch.load("peer.pt")
+    dht = hivemind.DHT(initial_peers=peers, host_maddrs=[f"/ip4/{options.address}/tcp/0"], start=True)
+    if options.rank == 0:
+        save_atomically([str(address) for address in dht.get_visible_maddrs()], "peer.pt")
+
+    local_optimizer = build_optimizer(model)
+    optimizer = hivemind.Optimizer(
+        dht=dht,
+        run_id="headline",
+        optimizer=local_optimizer,
+        batch_size_per_step=BATCH // options.nodes,
+        target_batch_size=HIVEMIND_STEPS_PER_AVERAGE * BATCH,
+        use_local_updates=True,
+        matchmaking_time=HIVEMIND_MATCHMAKING_SECONDS,
+        averaging_timeout=10.0,
+        state_averaging_compression=hivemind.compression.Float16Compression(),
+        verbose=True,
+    )
+    if options.launch > 0:
+        optimizer.load_state_from_peers()
+    # Each node takes the next part of a batch, so together they train on the same sequences as one node.
+    while True:
+        step, part = divmod(take_number(), options.nodes)
+        if step >= options.steps:
+            break
+        set_learning_rate(local_optimizer, step, options.steps)
+        backward(model, batches[step].chunk(options.nodes)[part])
+        optimizer.step()
+        if options.rank == 0:
+            record_step(step + 1)
+    if options.rank == 0:
+        save_atomically(adapters(model), "adapters.pt")
+    optimizer.shutdown()
+    dht.shutdown()
+
+
+METHODS = {
+    "pytorch": train_with_pytorch,
+    "powersgd": train_with_pytorch,
+    "hivemind": train_with_hivemind,
+    "geartrain": train_with_geartrain,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("method", choices=METHODS)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--steps", type=int, default=STEPS)
+    parser.add_argument("--rank", type=int, default=0)
+    parser.add_argument("--nodes", type=int, default=1)
+    parser.add_argument("--launch", type=int, default=0)
+    parser.add_argument("--address", default="")
+    parser.add_argument("--checkpoint", action="store_true")
+    options = Options(**vars(parser.parse_args()))
+
+    # With the same seed, all methods have the same first adapters and the same batches. Only their dropout differs.
+    torch.manual_seed(options.seed)
+    model = build_model()
+    sequences = read_sequences(Path("train.txt"))
+    order = torch.randperm(len(sequences))[: options.steps * BATCH]
+    batches = sequences[order].view(options.steps, BATCH, SEQ_LEN)
+    torch.manual_seed(1000 * options.seed + options.rank)
+    METHODS[options.method](model, batches, options)
+
+
+if __name__ == "__main__":
+    main()
