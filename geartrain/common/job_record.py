@@ -303,6 +303,7 @@ class JobRecord(Message):
         end_step: The steps after which the main node has begun to end the job, if it has.
         members: The nodes that take part in the round. The main node is the first.
         joining: The nodes for which the members pause, so that they can download the state.
+        is_uploading: Whether a node was waiting for the state, or downloading it, at the last commit.
         standby: Why a node must wait outside the job for now, by its ID. A member first completes its step.
         evicted: Why a node must leave for good, by its ID.
         reports: The acknowledgements of the last commit, by node ID.
@@ -335,6 +336,7 @@ class JobRecord(Message):
     end_step: NonNegativeInt | None = None
     members: Annotated[tuple[Member, ...], Field(min_length=1)]
     joining: tuple[Member, ...] = ()
+    is_uploading: bool = False
     standby: dict[str, StandbyReason] = {}
     evicted: dict[str, str] = {}
     reports: dict[str, Report] = {}

@@ -28,7 +28,7 @@ from geartrain.elastic.transport import JobTransport, PeerHeartbeat, Role, Sende
 MAX_HEARTBEAT_BYTES = 2**19
 
 _HEARD_SENDERS: Mapping[Role, Sequence[Sender]] = {
-    "main": ("main", "node"),
+    "main": ("main", "node", "machine"),
     "node": ("main",),
     "worker": (),
     "observer": ("main", "node", "machine"),

@@ -22,9 +22,11 @@ from geartrain.elastic.heartbeat import (
     is_running,
     own_header,
     precedence,
+    read_heartbeats,
     read_presences,
     read_records,
 )
+from geartrain.elastic.pool.messages import MachineReport
 from geartrain.elastic.presence import Activity, NodeState, Presence, RoundStatus
 from geartrain.elastic.protocol import (
     LONG_WAIT_SECONDS,
@@ -41,7 +43,7 @@ from geartrain.elastic.standby import StandbySchedule
 from geartrain.elastic.transport import JobTransport
 
 _MAX_START_SECONDS = 10.0  # for a server that accepts the connection, and then does not answer
-_START_TOGETHER_SECONDS = 1.25  # a node that is ready before the first step needs no download
+_START_TOGETHER_SECONDS = 2.0  # a node that is ready before the first step needs no download
 _MAX_FAILED_ROUNDS = 8  # in a row. A node leaves by itself after fewer failures of its own.
 _RECENT_ROUNDS = 32
 _PAUSES_BEFORE_RETRY = 50
@@ -165,7 +167,17 @@ class Coordinator(RoundProtocol):
     def _expects_nodes(self) -> bool:
         """Return whether a node is about to be ready. One that has only looked up the job leaves, and then returns."""
         states = [presence.state for presence in self._presences.values() if presence.error is None]
-        return NodeState.STARTING in states or states.count(NodeState.LEFT) > len(self.waiting_nodes())
+        if NodeState.STARTING in states:
+            return True
+        return max(states.count(NodeState.LEFT), self._num_starting_machines()) > len(self.waiting_nodes())
+
+    def _num_starting_machines(self) -> int:
+        """Count the machines of the pool that run the script. Their nodes are silent until it has loaded its model."""
+        count = 0
+        for heartbeat in read_heartbeats(self._transport, "machine", MachineReport).values():
+            if heartbeat.message is not None and heartbeat.message.state == "starting":
+                count += 1
+        return count
 
     def _poll_members(self, is_finishing: bool) -> StepAction:
         if is_finishing and self.latest.end_step is None:
@@ -367,6 +379,7 @@ class Coordinator(RoundProtocol):
         has_new_members |= any(member.is_muted and not member.share for member in self.latest.members)
         record = rules.account_round(record, reports, step, self._clock())
         record = record.replace(state_id=record.round_id, num_commits=record.num_commits + 1, reports=reports)
+        record = record.replace(is_uploading=bool(self._waiting_nodes(record, _JOINING_STATES)))
         if ends_job:
             record = self._with_final_downloads(record)
         else:

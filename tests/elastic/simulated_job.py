@@ -146,7 +146,7 @@ class SimulatedNode:
         self._connected_since = job.now
         self._payload = lambda: None
         self._next_heartbeat = 0.0
-        self.heard = {"main": {}, "node": {}}
+        self.heard = {"main": {}, "node": {}, "machine": {}}
 
         catches_up = options.pop("catches_up", False)
         node = Member(id=self.id, name=self.id, **options)

@@ -8,7 +8,8 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import JobPhase
-from geartrain.elastic.heartbeat import PROTOCOL_VERSION, SILENCE_SECONDS
+from geartrain.elastic.heartbeat import PROTOCOL_VERSION, SILENCE_SECONDS, encode_heartbeat
+from geartrain.elastic.pool.messages import MachineReport
 from geartrain.elastic.presence import Activity
 from geartrain.elastic.protocol import JobLostError
 from geartrain.elastic.rules import MIN_DEADLINE_SECONDS
@@ -229,6 +230,29 @@ def test_nodes_that_start_together_share_the_first_step():
     assert other.shares[0] == range(BATCH // 2, BATCH)
 
 
+def start_main_beside_machine(job, state):
+    main = job.start_main()
+    main.heard["machine"]["laptop"] = (encode_heartbeat("laptop", MachineReport(state=state)), job.now)
+    return main
+
+
+def test_the_first_step_waits_for_a_machine_that_is_starting_the_script():
+    job = SimulatedJob()
+    start_main_beside_machine(job, "starting")
+    job.run(1.1)
+    other = job.start()
+    train_to(job, other, 4)
+    assert other.shares[0] == range(BATCH // 2, BATCH)
+
+
+@pytest.mark.parametrize(("state", "seconds"), [("starting", 2), ("receiving files", 1), ("failed", 1), ("idle", 1)])
+def test_the_first_step_never_waits_long_for_a_machine(state, seconds):
+    job = SimulatedJob()
+    start_main_beside_machine(job, state)
+    job.run_until(lambda: job.record.phase is JobPhase.TRAINING)
+    assert job.now == pytest.approx(seconds, abs=0.3)
+
+
 def test_a_node_that_catches_up_makes_nobody_pause():
     job = SimulatedJob(repeats_steps=False)
     main = job.start_main(sample_seconds=lambda: 0.1)
@@ -236,6 +260,19 @@ def test_a_node_that_catches_up_makes_nobody_pause():
     other = job.start(catches_up=True)
     job.run_until(lambda: job.record.pause_step is not None or any(other.shares.values()))
     assert job.record.pause_step is None
+
+
+def test_the_record_says_while_a_node_catches_up():
+    job = SimulatedJob(repeats_steps=False)
+    main = job.start_main(sample_seconds=lambda: 0.1)
+    train_to(job, main, 2)
+    other = job.start(catches_up=True)
+    job.run_until(main.protocol.waiting_nodes)
+    other.hang(10, Activity.BUSY)
+    train_more(job, 2)
+    assert job.record.is_uploading
+    job.run_until(lambda: any(other.shares.values()))
+    assert not job.record.is_uploading
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

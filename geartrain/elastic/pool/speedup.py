@@ -14,7 +14,8 @@ _NOISE = 0.05
 class SpeedupMeter:
     """Compares the time of the steps in which other nodes took part with the main node's time for a step alone.
 
-    Every pause in those steps counts against the other nodes, even one for an evaluation.
+    Every pause in those steps counts against the other nodes, even one for an evaluation. So do the steps during a
+    node's download, which slows the main node down.
     """
 
     def __init__(self) -> None:
@@ -29,7 +30,7 @@ class SpeedupMeter:
         """Take the main node's newest record."""
         # A node may have come and gone between two of the records that this meter sees.
         joined = {event.name for event in record.events if event.kind == "joined" and event.node_id != record.main_id}
-        has_others = len(record.members) > 1 or bool(record.joining)
+        has_others = len(record.members) > 1 or bool(record.joining) or record.is_uploading
         self._is_shared = self._is_shared or has_others or not joined <= self._names
         self._names |= joined | {member.name for member in record.members[1:]}
         previous = self._previous
