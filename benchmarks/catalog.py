@@ -177,7 +177,7 @@ BENCHMARKS = (
     Benchmark(
         "headline",
         "speed.headline.benchmark:time_and_loss",
-        90,
+        120,
         "the README's fine-tune on two nodes at 20 Mbit/s",
         timed=True,
         needs=f"{NAMESPACES}, python3.11-doc and `pip install hivemind==1.1.12`",
