@@ -39,18 +39,19 @@ def plot_times(bars: Sequence[Bar]) -> str:
         alt.Y("label:N", sort=None, title=None, axis=alt.Axis(ticks=False, domain=False, labelPadding=8)),
         alt.X("seconds:Q", axis=None, scale=alt.Scale(nice=False)),
     )
-    marks = base.mark_bar(size=20).encode(alt.Color("color:N", scale=None))
+    marks = base.mark_bar(size=34).encode(alt.Color("color:N", scale=None))
     texts = base.mark_text(align="left", dx=6, fontSize=_FONT_SIZE, color=COLORS["text"]).encode(alt.Text("text:N"))
-    subtitle = (
-        f"Measured: distilgpt2 with LoRA, {STEPS} steps, one CPU core per machine, {MBIT} Mbit/s, "
-        f"{1000 * ROUND_TRIP_SECONDS:.0f} ms round trips"
-    )
-    title = alt.Title("The same fine-tune on two machines, from command to exit", subtitle=subtitle)
-    chart = alt.layer(marks, texts).properties(title=title, width=400, height=alt.Step(28))
+    subtitle = [
+        f"Measured from command to exit: distilgpt2 with LoRA, {STEPS} steps,",
+        f"one CPU core per machine, {MBIT} Mbit/s, {1000 * ROUND_TRIP_SECONDS:.0f} ms round trips",
+    ]
+    title = alt.Title("The same fine-tune on two machines", subtitle=subtitle)
+    # The README shows it beside the recording of the demo, so it has the same shape.
+    chart = alt.layer(marks, texts).properties(title=title, width=240, height=alt.Step(54))
     padding = {"left": 24, "top": 14, "bottom": 14, "right": 34}  # a browser's font may be wider than the renderer's
     chart = chart.configure(background="white", padding=padding).configure_view(stroke=None)
     chart = chart.configure_axis(labelFontSize=_FONT_SIZE)
     chart = chart.configure_title(
-        anchor="start", fontSize=17, offset=12, subtitleFontSize=_FONT_SIZE - 1, subtitleColor=COLORS["muted"]
+        anchor="start", fontSize=19, offset=12, subtitleFontSize=_FONT_SIZE - 1, subtitleColor=COLORS["muted"]
     )
     return render_svg(chart)
