@@ -44,7 +44,8 @@ def test_search_is_close_to_exhaustive_optimum(gpu):
     best = MeshSearch(predict, 4, 8).run()[0]
     steps = [predict(layout.to_parallel_strategy(), 4, 8) for layout in all_layouts(4, 8)]
     assert len(steps) > 250
-    assert best.step_time <= 1.02 * min(step.step_time for step in steps if step and step.verdict == "fits")
+    fastest = min(step.step_time for step in steps if step and step.verdict == "fits")
+    assert best.prediction.step_time <= 1.02 * fastest
 
 
 @pytest.mark.slow
@@ -64,7 +65,8 @@ def test_large_megatron_job_is_close_to_the_best_of_a_grid(ranks):
             schedule = {"schedule": "interleaved", "virtual_stages": chunks} if chunks > 1 else {}
             layout = replace(mesh, sharding="zero1", num_microbatches=batch // dp, **schedule)
             steps.append(predict(layout.to_parallel_strategy(), ranks, batch))
-    assert best.step_time <= 1.02 * min(step.step_time for step in steps if step and step.verdict == "fits")
+    fastest = min(step.step_time for step in steps if step and step.verdict == "fits")
+    assert best.prediction.step_time <= 1.02 * fastest
 
 
 def test_one_long_sequence_is_split_by_context_parallelism():
