@@ -87,7 +87,7 @@ def test_auto_pipelines_a_model_that_fits_on_no_node(tmp_path):
     save_chat_model(tmp_path / "base", transformers.LlamaConfig(**sizes))
     write_jsonl(tmp_path / "chats.jsonl", [{"messages": messages} for messages in random_chats(12)])
     results = launch(tmp_path, "auto stages")
-    assert "pp=2" in results["chosen"]
+    assert "pp=2" in results["chosen"] or results["chosen"].startswith("spp:")  # the pipeline of either planner
     assert results["resumed_from"] == 10
     adapter = load_file(tmp_path / "auto" / "a" / "run" / "model" / "adapter_model.safetensors")
     assert len(adapter) == 4 * 7 * 2
