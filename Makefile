@@ -10,7 +10,7 @@ NEWEST_PYTEST := .venv-newest/bin/python -m pytest
 # Most installed modules are never imported, so Python compiles them on first use instead.
 INSTALL := -m pip install -qq --no-compile -c constraints.txt
 REQUIREMENTS := pyproject.toml constraints.txt
-COPY_SERVER := import shutil; from geartrain.elastic import nats_program; \
+COPY_SERVER := import shutil; from geartrain.pool import nats_program; \
   shutil.copy(nats_program.install_nats_server(), "$(BIN)")
 
 # Tests start hundreds of processes, each of which would otherwise compile every module again.

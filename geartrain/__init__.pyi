@@ -41,11 +41,8 @@ from .core.optim.muon import MuonWithAdamW as MuonWithAdamW
 from .core.results.run_result import RunResult as RunResult
 from .core.strategy import Strategy as Strategy
 from .core.task.definition import Task as Task
-from .elastic.invite import Invite as Invite
-from .elastic.observer import status as status
-from .elastic.server import JobServer as JobServer
-from .elastic.server import serve as serve
 from .elastic.status import JobStatus as JobStatus
+from .network.invite import Invite as Invite
 from .papers.abs_sgd.method import ABSSGD as ABSSGD
 from .papers.ad_psgd_spectral.method import ADPSGD as ADPSGD
 from .papers.adascale.method import AdaScale as AdaScale
@@ -100,6 +97,9 @@ from .papers.streams.method import Streams as Streams
 from .papers.switchml.method import SwitchML as SwitchML
 from .papers.symsgd.method import SymSGD as SymSGD
 from .papers.universal_perf.method import TableWise as TableWise
+from .pool.server import JobServer as JobServer
+from .pool.server import serve as serve
+from .pool.status import status as status
 from .reports.combined_page import combine_reports as combine_reports
 from .reports.export import export as export
 from .reports.figure import Figure as Figure

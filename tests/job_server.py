@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.elastic.nats_program import find_nats_server
-from geartrain.elastic.server import JobServer, serve
+from geartrain.pool.nats_program import find_nats_server
+from geartrain.pool.server import JobServer, serve
 
 
 def require_nats_server() -> str:

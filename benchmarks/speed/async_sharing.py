@@ -13,7 +13,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from geartrain.elastic.loopback_nodes import run_as_nodes
+from geartrain.pool.loopback_nodes import run_as_nodes
 
 STRATEGIES = ("async_sgd", "apam", "adpsgd", "pc_asgd", "dpsgd_hybrid", "ddp")
 LOCAL_BATCH = 16

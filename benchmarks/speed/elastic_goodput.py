@@ -20,9 +20,9 @@ from pathlib import Path
 
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
-from geartrain.elastic.client import Client
-from geartrain.elastic.invite import Invite
-from geartrain.elastic.server import serve
+from geartrain.network.client import Client
+from geartrain.network.invite import Invite
+from geartrain.pool.server import serve
 
 NODES = ("a", "b")
 TIMEOUT_SECONDS = 600

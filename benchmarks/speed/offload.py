@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.common.results import Header, Outputs
-from geartrain.elastic.server import serve
+from geartrain.pool.server import serve
 
 DILOCO = "diloco:period=1,codec=int8,error_feedback=true,delay=1"
 STREAM = "local_sgd:period=2,fragments=2,split_tensors=true,delay=1,codec=int2"

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from geartrain.elastic.loopback_nodes import run_as_nodes
+from geartrain.pool.loopback_nodes import run_as_nodes
 
 
 @dataclass(frozen=True, kw_only=True)

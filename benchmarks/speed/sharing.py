@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from geartrain.elastic.loopback_nodes import run_as_nodes
+from geartrain.pool.loopback_nodes import run_as_nodes
 
 BATCH = 64
 STRATEGIES = ("ddp", "diloco:period=20")

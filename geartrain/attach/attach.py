@@ -11,14 +11,14 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from geartrain.attach.combined_optimizer import CombinedOptimizer, separate_optimizers
-from geartrain.attach.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.attach.hook_dispatch import HookDispatcher
 from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.step_driver import StepDriver
-from geartrain.attach.wrappers import check_model_not_distributed, check_optimizer_not_distributed
+from geartrain.attach.wrappers.combined_optimizer import CombinedOptimizer, separate_optimizers
+from geartrain.attach.wrappers.detection import check_model_not_distributed, check_optimizer_not_distributed
+from geartrain.attach.wrappers.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_STATE_COPIES, memory_capacity_bytes
 from geartrain.core.context import Context
@@ -32,7 +32,7 @@ from geartrain.core.sync.batch_weights import ValidatedBatchWeight
 from geartrain.core.sync.exchange_timer import GivesHint
 from geartrain.core.sync.gradient_sync import hint_if_slow
 from geartrain.core.sync.initial_sync import broadcast_initial_state, check_same_configuration
-from geartrain.elastic.script_environment import END_FILE_VARIABLE, replace_auto, resume_setting
+from geartrain.pool.environment import END_FILE_VARIABLE, replace_auto, resume_setting
 
 _HINT_PATIENCE_SECONDS = 5.0
 
@@ -237,7 +237,7 @@ def _add_checkpoints(
     role = driver.ctx.node_role
     if not role.is_elastic and folder is None and every is None and not resume:
         return
-    from geartrain.attach.checkpoints import LoopCheckpointer, LoopCheckpointOptions  # most loops need none
+    from geartrain.attach.checkpoints.periodic import LoopCheckpointer, LoopCheckpointOptions  # most loops need none
 
     options = LoopCheckpointOptions.parse(folder, every, resume)
     if role.owns_run:
@@ -250,7 +250,7 @@ def _check_memory(strategy: Strategy, loop: TrainingLoop, ctx: Context, cleanup:
     capacity = memory_capacity_bytes()
     copy_bytes = sum(p.numel() * max(4, p.element_size()) for p in trainable_parameters(loop.model))
     if capacity is not None and MAX_STATE_COPIES * copy_bytes > capacity:
-        from geartrain.attach.memory_check import HostMemoryCheck  # most loops have ample memory
+        from geartrain.attach.guards.memory_check import HostMemoryCheck  # most loops have ample memory
 
         cleanup.callback(HostMemoryCheck(strategy, loop, capacity).close)
 

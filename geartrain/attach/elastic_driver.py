@@ -24,9 +24,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from geartrain.attach.batch_source import order_checksum
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.clipping import ClippingLog
+from geartrain.attach.data.batch_source import order_checksum
+from geartrain.attach.data.work_split import BatchShare, Microbatch
 from geartrain.attach.epoch_pause import EpochPauses
 from geartrain.attach.hook_dispatch import HookDispatcher
 from geartrain.attach.learning_rates import LearningRateLog, mean_learning_rate
@@ -34,7 +35,6 @@ from geartrain.attach.pool_script import count_training, end_helper_script, is_s
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.attach.step_driver import StepDriver
-from geartrain.attach.work_split import BatchShare, Microbatch
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json

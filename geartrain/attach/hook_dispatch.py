@@ -24,16 +24,16 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from geartrain.attach.choice import ChoosesStrategy
-from geartrain.attach.combined_optimizer import separate_optimizers
-from geartrain.attach.grad_scaler import (
+from geartrain.attach.guards.manual_sync import ManualGradSyncDetector
+from geartrain.attach.guards.replica_drift import DRIFT_CHECK_INTERVAL, warn_if_replicas_differ
+from geartrain.attach.loaded_weights import LoadedWeights
+from geartrain.attach.registry import ATTACHED_LOOPS
+from geartrain.attach.scaler import (
     mark_overflow,
     multiply_gradients,
     unscale_gradients,
 )
-from geartrain.attach.loaded_weights import LoadedWeights
-from geartrain.attach.manual_sync import ManualGradSyncDetector
-from geartrain.attach.registry import ATTACHED_LOOPS
-from geartrain.attach.replica_drift import DRIFT_CHECK_INTERVAL, warn_if_replicas_differ
+from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.common.torch_compat import (
     at_end_of_backward,

@@ -9,7 +9,7 @@ from geartrain.common.options import Option
 from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default, join_job
-from geartrain.elastic.script_environment import END_FILE_VARIABLE
+from geartrain.pool.environment import END_FILE_VARIABLE, is_started_by_pool
 from geartrain.runtime.real.script_context import script_context
 from geartrain.runtime.thread_ranks import thread_rank_context
 
@@ -46,7 +46,7 @@ def init(*, join: str | os.PathLike[str] | None = None, main: bool | None = None
     if invite is not None and ctx.elastic is None:
         if main is None:
             main = _is_main if join is None and _invite is not None else is_main_by_default()
-        join_job(ctx, invite, is_main=main)
+        join_job(ctx, invite, is_main=main, needs_final_model=not is_started_by_pool())
         # Also for a new context, after a library has replaced the default group.
         _invite = invite
         _is_main = main

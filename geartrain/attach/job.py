@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
+from geartrain.attach.data.work_split import LossReduction, WorkPlan
 from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
-from geartrain.attach.work_split import LossReduction, WorkPlan
 from geartrain.common.errors import StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 if TYPE_CHECKING:
-    from geartrain.attach.sharded_loader import ShardedLoader
+    from geartrain.attach.data.sharded_loader import ShardedLoader
     from geartrain.common.job_record import JobSpec
 
 PROGRESS_KEY = "job"
@@ -103,8 +103,8 @@ class AttachedJob:
         Raises:
             StrategyError: If the loader does not form batches or is already distributed, or the job has a loader.
         """
-        from geartrain.attach.batch_source import BatchSource
-        from geartrain.attach.sharded_loader import ShardedLoader
+        from geartrain.attach.data.batch_source import BatchSource
+        from geartrain.attach.data.sharded_loader import ShardedLoader
 
         self._check_attached()
         count = self.driver.dispatcher.strategy_loop.num_microbatches

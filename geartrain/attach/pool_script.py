@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from geartrain.common.logs import log_beside_script
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
-from geartrain.elastic.script_environment import END_FILE_VARIABLE
+from geartrain.pool.environment import END_FILE_VARIABLE
 
 logger = logging.getLogger(__name__)
 

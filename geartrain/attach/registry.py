@@ -12,8 +12,8 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from geartrain.attach.grad_scaler import GradScalerHooks, ScaledLoop
-from geartrain.attach.wrappers import is_parallel_wrapper, wrapped_after_attach_error
+from geartrain.attach.scaler import GradScalerHooks, ScaledLoop
+from geartrain.attach.wrappers.detection import is_parallel_wrapper, wrapped_after_attach_error
 from geartrain.core.gradients.backward import optimizer_parameters
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.attach.choice import ChoosesStrategy
-from geartrain.attach.fsdp_replicas import is_only_fsdp
+from geartrain.attach.data.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.schedules import Schedules, copy_schedules, load_schedules
-from geartrain.attach.work_split import BatchShare, Microbatch, WorkPlan, split_each_batch
+from geartrain.attach.wrappers.fsdp_replicas import is_only_fsdp
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.context import Context
 from geartrain.core.model.local_shards import is_dtensor, local_tensor
@@ -31,8 +31,8 @@ from geartrain.core.task.rng import seed_rng
 from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 if TYPE_CHECKING:
+    from geartrain.attach.guards.loss_guard import LossGuard
     from geartrain.attach.hook_dispatch import HookDispatcher
-    from geartrain.attach.loss_guard import LossGuard
 
 logger = logging.getLogger(__name__)
 
@@ -210,7 +210,7 @@ class StepDriver:
     @cached_property
     def loss_guard(self) -> LossGuard:
         """Examines the first losses, if the job divides the batches."""
-        from geartrain.attach.loss_guard import LossGuard  # a single worker never needs it
+        from geartrain.attach.guards.loss_guard import LossGuard  # a single worker never needs it
 
         return LossGuard(self._model, self.dispatcher.strategy_loop.num_microbatches)
 

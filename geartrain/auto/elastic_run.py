@@ -19,7 +19,7 @@ from geartrain.core.strategy import Strategy
 from geartrain.core.task.definition import Task
 from geartrain.core.task.large_model import min_replica_bytes
 from geartrain.core.task.model_cache import cached_meta_model
-from geartrain.elastic.invite import Invite
+from geartrain.network.invite import Invite
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.trainer.loop.elastic_config import ElasticConfig

@@ -1,1 +1,1 @@
-"""Elastic jobs: nodes that join, leave and fail, connected through a NATS server."""
+"""Elastic jobs: who trains what in each round, while nodes join, leave and fail."""

@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any
 
 from geartrain.common.job_record import JobRecord, Member, Message
-from geartrain.elastic.channel import Channel
 from geartrain.elastic.presence import DownloadRequest, Presence, worker_address
 from geartrain.elastic.protocol import JobLostError, random_id
 from geartrain.elastic.replay import ReplayedState, Update, UpdateLog, tensors_in
@@ -33,8 +32,9 @@ from geartrain.elastic.state_transfer import (
     stage_snapshot,
     unpack_state,
 )
-from geartrain.elastic.transport import JobTransport
 from geartrain.elastic.workers import NodeWorkers
+from geartrain.network.channel import Channel
+from geartrain.network.transport import JobTransport
 
 logger = logging.getLogger(__name__)
 

@@ -26,8 +26,7 @@ from geartrain.elastic.heartbeat import (
     read_presences,
     read_records,
 )
-from geartrain.elastic.pool.messages import MachineReport
-from geartrain.elastic.presence import Activity, NodeState, Presence, RoundStatus
+from geartrain.elastic.presence import Activity, MachineReport, NodeState, Presence, RoundStatus
 from geartrain.elastic.protocol import (
     LONG_WAIT_SECONDS,
     QUIET_SECONDS,
@@ -40,7 +39,7 @@ from geartrain.elastic.protocol import (
 )
 from geartrain.elastic.review import repair_drift
 from geartrain.elastic.standby import StandbySchedule
-from geartrain.elastic.transport import JobTransport
+from geartrain.network.transport import JobTransport
 
 _MAX_START_SECONDS = 10.0  # for a server that accepts the connection, and then does not answer
 _START_TOGETHER_SECONDS = 2.0  # a node that is ready before the first step needs no download

@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field, ValidationError
 from geartrain import __version__
 from geartrain.common.job_record import JobPhase, JobRecord, Message
 from geartrain.elastic.presence import Presence
-from geartrain.elastic.transport import JobTransport, Sender
+from geartrain.network.transport import JobTransport, Sender
 
 PROTOCOL_VERSION = 3
 """Increase this when a message, a frame or the state for a joining node changes."""

@@ -28,7 +28,9 @@ def is_main_by_default() -> bool:
     return value == "1"
 
 
-def join_job(ctx: Context, invite: str, timeout: float | None = None, *, is_main: bool = False) -> None:
+def join_job(
+    ctx: Context, invite: str, timeout: float | None = None, *, is_main: bool = False, needs_final_model: bool = True
+) -> None:
     """Set `ctx.elastic`. All workers call this at the same point, before they create their strategy.
 
     Args:
@@ -36,6 +38,7 @@ def join_job(ctx: Context, invite: str, timeout: float | None = None, *, is_main
         invite: The invite to an elastic job, or its path.
         timeout: Seconds to wait for a main node, and after which a node without progress gives up.
         is_main: Whether this launch is the main node.
+        needs_final_model: See `Member`.
 
     Raises:
         ConfigurationError: If the run is simulated, or the invite cannot be read.
@@ -47,4 +50,6 @@ def join_job(ctx: Context, invite: str, timeout: float | None = None, *, is_main
     # Every script imports this module, but only elastic jobs need the protocol and the NATS client.
     from geartrain.elastic.node import connect_node
 
-    ctx.elastic = connect_node(ctx, ctx.recorder, invite, timeout or DEFAULT_TIMEOUT, is_main=is_main)
+    ctx.elastic = connect_node(
+        ctx, ctx.recorder, invite, timeout or DEFAULT_TIMEOUT, is_main=is_main, needs_final_model=needs_final_model
+    )

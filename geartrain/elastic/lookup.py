@@ -7,12 +7,12 @@ from contextlib import closing
 from geartrain.common.errors import RunError
 from geartrain.common.job_record import JobSpec, Member
 from geartrain.common.progress import note_progress
-from geartrain.elastic.client import Client
-from geartrain.elastic.invite import Invite
-from geartrain.elastic.job_log import JobLog
+from geartrain.elastic.log import JobLog
 from geartrain.elastic.participant import Participant
 from geartrain.elastic.presence import Activity
 from geartrain.elastic.protocol import JobLostError, random_id
+from geartrain.network.client import Client
+from geartrain.network.invite import Invite
 
 _POLL_SECONDS = 0.1
 

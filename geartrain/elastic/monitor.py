@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 from geartrain.common.progress import note_progress, progress_count
 from geartrain.common.torch_compat.compiler import is_any_thread_compiling
-from geartrain.elastic.group import ElasticGroup
 from geartrain.elastic.presence import Activity
-from geartrain.elastic.transport import JobTransport
 from geartrain.elastic.workers import WorkerHeartbeats
+from geartrain.network.group import ElasticGroup
+from geartrain.network.transport import JobTransport
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 _CHECK_SECONDS = 0.1

@@ -24,12 +24,8 @@ from geartrain.core.hooks import LooksAhead, StepHooks
 from geartrain.core.membership import DelayableMembership, Members, Membership, SharedState
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.elastic.catch_up import Position, Uploads, plan_uploads
-from geartrain.elastic.channel import Transfers
-from geartrain.elastic.client import Client
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.final_state import agree_on_final_tensors, average_differing
-from geartrain.elastic.group import ElasticGroup
-from geartrain.elastic.invite import Invite
 from geartrain.elastic.monitor import WatchedExchange
 from geartrain.elastic.participant import Participant
 from geartrain.elastic.protocol import StepAction
@@ -38,6 +34,10 @@ from geartrain.elastic.replica_summary import summarize_replica
 from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeSession
 from geartrain.elastic.state_transfer import PackedState, check_state, known_tensors
 from geartrain.elastic.workers import merge_reports
+from geartrain.network.channel import Transfers
+from geartrain.network.client import Client
+from geartrain.network.group import ElasticGroup
+from geartrain.network.invite import Invite
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 logger = logging.getLogger(__name__)
@@ -48,14 +48,25 @@ _MAX_OWN_FAILURES = 3  # consecutive exchanges that raise on this node although 
 _STANDBY_WEIGHT = 1e-9  # not 0, since all other nodes may be gone
 
 
-def connect_node(ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float, *, is_main: bool) -> ElasticNode:
+def connect_node(
+    ctx: Context, recorder: RankLogRecorder, invite: str, timeout: float, *, is_main: bool, needs_final_model: bool
+) -> ElasticNode:
     """Return the node for `join_job`. Raises `ConfigurationError` if the invite cannot be read."""
     loaded = Invite.load(invite)
     if is_main:
         loaded.check_can_launch()
     connect = partial(Client, loaded, timeout=timeout)
     name = loaded.machine_name
-    return JobNode(ctx, recorder, connect, is_main=is_main, timeout=timeout, min_nodes=loaded.min_nodes, name=name)
+    return JobNode(
+        ctx,
+        recorder,
+        connect,
+        is_main=is_main,
+        timeout=timeout,
+        min_nodes=loaded.min_nodes,
+        name=name,
+        needs_final_model=needs_final_model,
+    )
 
 
 @dataclass(eq=False)

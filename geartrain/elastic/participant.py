@@ -28,7 +28,7 @@ from geartrain.elastic.protocol import (
     RoundProtocol,
     StepAction,
 )
-from geartrain.elastic.transport import JobTransport
+from geartrain.network.transport import JobTransport
 
 _MAX_ERROR_LENGTH = 2000
 _MEMBER_STATES = (NodeState.TRAINING, NodeState.FINISHING)

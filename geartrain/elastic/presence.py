@@ -1,8 +1,9 @@
-"""What a node tells the main node in its heartbeats."""
+"""What a node, or a machine of the pool, tells the main node in its heartbeats."""
 
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Literal
 
 from pydantic import NonNegativeInt
 
@@ -77,6 +78,19 @@ class Presence(Message):
     round: RoundStatus | None = None
     download: DownloadRequest | None = None
     error: str | None = None
+
+
+MachineState = Literal["idle", "receiving files", "starting", "failed"]
+"""The job itself knows the state of a node that has finished "starting"."""
+
+
+class MachineReport(Message):
+    """The heartbeat of `geartrain join`. `error` says why its node has failed in the job `job_id`."""
+
+    state: MachineState = "idle"
+    job_id: Identifier | None = None
+    error: str | None = None
+    has_left: bool = False
 
 
 def worker_address(node_id: str, rank: int = 0) -> str:

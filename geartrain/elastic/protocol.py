@@ -26,7 +26,7 @@ from typing import Literal
 
 from geartrain.common.job_record import JobRecord, Member, Report
 from geartrain.elastic.presence import Activity
-from geartrain.elastic.transport import JobTransport
+from geartrain.network.transport import JobTransport
 
 QUIET_SECONDS = 3.0
 """A shorter wait for the server or for a missing node is not mentioned."""

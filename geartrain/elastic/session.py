@@ -7,7 +7,6 @@ whole. Every worker has its own connection for tensors.
 from __future__ import annotations
 
 import math
-import os
 import secrets
 import socket
 import time
@@ -26,10 +25,8 @@ from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.membership import Members
 from geartrain.elastic.catch_up import Download, StateRoute, Uploads
-from geartrain.elastic.channel import MAIN_PREFIX
 from geartrain.elastic.coordinator import Coordinator
-from geartrain.elastic.group import ElasticGroup
-from geartrain.elastic.job_log import JobLog
+from geartrain.elastic.log import JobLog
 from geartrain.elastic.monitor import NodeMonitor, WatchedExchange
 from geartrain.elastic.participant import Participant
 from geartrain.elastic.presence import Activity, worker_address
@@ -42,9 +39,10 @@ from geartrain.elastic.protocol import (
     StepAction,
     random_id,
 )
-from geartrain.elastic.script_environment import END_FILE_VARIABLE
-from geartrain.elastic.transport import JobTransport, Role
 from geartrain.elastic.workers import NodeWorkers, WorkerHeartbeats
+from geartrain.network.channel import MAIN_PREFIX
+from geartrain.network.group import ElasticGroup
+from geartrain.network.transport import JobTransport, Role
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 LEAVE_SECONDS = 3.0
@@ -96,8 +94,10 @@ class NodeSession(ElasticNode):
         timeout: float,
         min_nodes: int = 1,
         name: str | None = None,
+        needs_final_model: bool = True,
     ) -> None:
         self.is_main = is_main
+        self._needs_final_model = is_main or needs_final_model
         self._ctx = ctx
         self._recorder = recorder
         self._create_transport = connect
@@ -153,7 +153,7 @@ class NodeSession(ElasticNode):
             device=device_name(self._ctx.device),
             shards=(0,) * self._ctx.num_workers,
             free_memory=psutil.virtual_memory().available // self._ctx.num_workers,
-            needs_final_model=self.is_main or not os.environ.get(END_FILE_VARIABLE),
+            needs_final_model=self._needs_final_model,
         )
 
     def _use_protocol(self, protocol: RoundProtocol) -> None:

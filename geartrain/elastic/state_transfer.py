@@ -28,7 +28,7 @@ from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.resident_memory import release_mapped_pages
-from geartrain.elastic.channel import Channel
+from geartrain.network.channel import Channel
 
 _TAG = 0
 _MAX_TEXT_BYTES = 2**28

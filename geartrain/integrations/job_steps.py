@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from geartrain.attach.batch_source import BatchSource
+from geartrain.attach.data.batch_source import BatchSource
+from geartrain.attach.data.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
+from geartrain.attach.data.work_split import split_between_batches, split_each_batch, split_with_limit
 from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
-from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
-from geartrain.attach.work_split import split_between_batches, split_each_batch, split_with_limit
 from geartrain.common.errors import StrategyError
 
 logger = logging.getLogger(__name__)

@@ -24,7 +24,7 @@ from geartrain.attach.pool_script import (
 )
 from geartrain.common.errors import GeartrainError
 from geartrain.common.output_files import write_files_atomically
-from geartrain.elastic.script_environment import COMMAND_VARIABLE, NEW_EXPERIMENT_VARIABLE, resume_setting
+from geartrain.pool.environment import COMMAND_VARIABLE, NEW_EXPERIMENT_VARIABLE, resume_setting
 
 logger = logging.getLogger(__name__)
 

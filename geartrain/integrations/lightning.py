@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DistributedSampler
 
+from geartrain.attach.data.sharded_loader import LoadedStep
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
-from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
 from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy

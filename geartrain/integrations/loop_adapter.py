@@ -26,8 +26,8 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import tree_leaves
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.strategy import Strategy
-from geartrain.elastic.script_environment import replace_auto
 from geartrain.integrations.strategy_state import StrategyStateStore
+from geartrain.pool.environment import replace_auto
 
 logger = logging.getLogger(__name__)
 

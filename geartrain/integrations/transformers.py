@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 
+from geartrain.attach.data.sharded_loader import LoadedStep
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
-from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.core.strategy import Strategy

@@ -35,7 +35,7 @@ from geartrain.core.task.large_model import has_room_for_models
 from geartrain.core.task.model_cache import cache_models
 from geartrain.core.trace.run_files import RUN_FILE
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
-from geartrain.elastic.script_environment import replace_auto
+from geartrain.pool.environment import replace_auto
 from geartrain.runtime.launch.launch import LaunchedJob, current_launch, join_launch
 from geartrain.runtime.launch.module_settings import remember_module_settings
 from geartrain.trainer.callbacks import EarlyStopping

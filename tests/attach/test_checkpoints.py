@@ -13,7 +13,8 @@ from torch.optim.lr_scheduler import ExponentialLR, StepLR
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.attach import checkpoints, loop_state
+from geartrain.attach.checkpoints import loop_state
+from geartrain.attach.checkpoints import periodic as checkpoints
 from geartrain.checkpoint import retry, script_runs
 from geartrain.common.errors import ConfigurationError, StrategyError, TaskError
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups

@@ -16,7 +16,7 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.attach.batch_source import BatchSource
+from geartrain.attach.data.batch_source import BatchSource
 from geartrain.elastic import standby
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers, with_two_workers_on_second_node

@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import geartrain as gt
-from geartrain.attach import work_split
+from geartrain.attach.data import work_split
 from geartrain.common.errors import GeartrainError
 from geartrain.core.splits import share_ranges
 from tests.trainer.example_loops import (

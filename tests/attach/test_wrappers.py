@@ -10,7 +10,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import geartrain
-from geartrain.attach.wrappers import check_model_not_distributed
+from geartrain.attach.wrappers.detection import check_model_not_distributed
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.strategies import parse
 from tests.trainer.loops import rank_inputs, run

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from tests.docs.pages import PAGES, find_examples
-from tests.elastic.pool.machines import Machines
 from tests.job_server import require_nats_server
+from tests.pool.machines import Machines
 from tests.tasks.chats import CHAT_MODEL
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(1200)]

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import PAGES, ROOT, find_examples
-from tests.elastic.pool.machines import Machines
 from tests.elastic.test_status import summarize
+from tests.pool.machines import Machines
 
 PAGE = PAGES["train/elastic.md"]
 FILES = {example.title: example.source for example in find_examples(PAGE + PAGES["train/operations.md"])}

@@ -18,10 +18,10 @@ import torch.distributed as dist
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from geartrain.core.trace.rank_log import RankLog
-from geartrain.elastic.channel import Transfers
 from geartrain.elastic.heartbeat import read_presences, read_records
 from geartrain.elastic.node import JobNode
-from geartrain.elastic.transport import PeerHeartbeat
+from geartrain.network.channel import Transfers
+from geartrain.network.transport import PeerHeartbeat
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.context import RankConfig, RealContext

@@ -15,7 +15,7 @@ from geartrain.elastic.participant import Participant
 from geartrain.elastic.presence import Activity
 from geartrain.elastic.protocol import JobLostError
 from geartrain.elastic.shares import SpeedMeter
-from geartrain.elastic.transport import PeerHeartbeat
+from geartrain.network.transport import PeerHeartbeat
 
 BATCH = 24
 TICK = 0.25

@@ -14,8 +14,8 @@ import geartrain as gt
 from geartrain.attach import hook_dispatch
 from geartrain.common.job_record import JobRecord, JobSpec, Member
 from geartrain.elastic import catch_up, rules
-from geartrain.elastic.group import to_message
-from geartrain.elastic.script_environment import END_FILE_VARIABLE
+from geartrain.network.group import to_message
+from geartrain.pool.environment import END_FILE_VARIABLE
 from geartrain.trainer.loop.early_stopping import StoppingTargets
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
@@ -349,7 +349,7 @@ def test_auto_sends_the_state_once_and_then_four_bit_rounds(monkeypatch):
 def test_nodes_that_start_together_and_evaluate_send_only_their_rounds(monkeypatch, server):
     strategy = "local_sgd:period=10,fragments=2,split_tensors=true,delay=1,codec=int2"
     sent = []
-    monkeypatch.setattr("geartrain.elastic.group.to_message", _counting(sent))
+    monkeypatch.setattr("geartrain.network.group.to_message", _counting(sent))
     monkeypatch.setattr(catch_up, "send_state", None)
     targets = StoppingTargets(evaluate_every=5)
     main = TaskNode(server.create_context(min_nodes=2), strategy, lambda step: note_weights(step), targets=targets)

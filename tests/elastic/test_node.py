@@ -17,7 +17,7 @@ from geartrain.common.job_record import JobSpec, Report
 from geartrain.common.torch_compat.compiler import is_any_thread_compiling
 from geartrain.core.elastic import ElasticLoop, RepeatStep
 from geartrain.elastic import rules, session, standby
-from geartrain.elastic.group import to_message
+from geartrain.network.group import to_message
 from tests.elastic.memory import MemoryServer
 
 BATCH = 8
@@ -198,7 +198,7 @@ def test_a_node_leaves_after_local_errors_inside_a_collective(server, monkeypatc
             raise errors[-1]
         return to_message(tensor)
 
-    monkeypatch.setattr("geartrain.elastic.group.to_message", copy_or_fail)
+    monkeypatch.setattr("geartrain.network.group.to_message", copy_or_fail)
     first, second = start_pair(server, None, {3: lambda node: broken_threads.append(threading.current_thread())})
     assert first.totals() == [expected_total(STEPS)]
     assert second.totals() == [expected_total(3)]
@@ -266,7 +266,7 @@ def test_only_the_main_node_can_end_the_job_early(server, repeats_steps):
 def test_a_node_that_hangs_is_left_out_and_rejoins_unless_it_has_announced_its_work(server, monkeypatch, is_announced):
     monkeypatch.setattr(rules, "round_deadline", lambda *arguments: 0.3)
     monkeypatch.setattr(standby, "FIRST_BACKOFF_SECONDS", 0.0)
-    monkeypatch.setattr("geartrain.elastic.channel._WAITING_SECONDS", 0.05)
+    monkeypatch.setattr("geartrain.network.channel._WAITING_SECONDS", 0.05)
 
     def hang(node):
         if is_announced:

@@ -15,9 +15,9 @@ from geartrain.comm.exchange.offloaded_reducer import OffloadedReducer
 from geartrain.comm.exchange.reducer import Reducer
 from geartrain.common.seeding import derive_seed
 from geartrain.core.membership import Members
-from geartrain.elastic.channel import Channel
+from geartrain.network.channel import Channel
 from geartrain.strategies import parse
-from tests.elastic.test_group import make_round  # noqa: F401
+from tests.network.test_group import make_round  # noqa: F401
 
 NUM_BUCKETS = 6
 BUCKET_NUMEL = 256

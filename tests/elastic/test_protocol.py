@@ -9,8 +9,7 @@ import geartrain as gt
 from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import JobPhase
 from geartrain.elastic.heartbeat import PROTOCOL_VERSION, SILENCE_SECONDS, encode_heartbeat
-from geartrain.elastic.pool.messages import MachineReport
-from geartrain.elastic.presence import Activity
+from geartrain.elastic.presence import Activity, MachineReport
 from geartrain.elastic.protocol import JobLostError
 from geartrain.elastic.rules import MIN_DEADLINE_SECONDS
 from geartrain.elastic.standby import FIRST_BACKOFF_SECONDS

@@ -5,14 +5,14 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.common.tasks import CORE
-from geartrain.elastic.chunks import MAX_BYTES_IN_FLIGHT
+from geartrain.network.chunks import MAX_BYTES_IN_FLIGHT
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.costs.elastic import collective_cost
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.strategies import parse
-from tests.elastic.test_group import make_round  # noqa: F401
+from tests.network.test_group import make_round  # noqa: F401
 
 
 def elastic_cluster(workers_per_node, round_trip=0.0, bandwidth="100 Mbit/s"):

@@ -13,12 +13,12 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import RunError
 from geartrain.common.job_record import JobPhase, JobRecord, JobSpec, Member
-from geartrain.elastic import observer
-from geartrain.elastic.client import Client
 from geartrain.elastic.heartbeat import encode_heartbeat
-from geartrain.elastic.job_log import JobLog
+from geartrain.elastic.log import JobLog
 from geartrain.elastic.presence import Presence
 from geartrain.elastic.status import summarize_job
+from geartrain.network.client import Client
+from geartrain.pool import status as observer
 
 NOW = 1000.0
 PC = Member(id="a", name="pc", device="RTX 4070", speed=60, start=0, stop=55)

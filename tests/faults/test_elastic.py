@@ -7,8 +7,8 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.elastic.credentials import create_credentials
-from geartrain.elastic.invite import Invite
+from geartrain.network.invite import Invite
+from geartrain.pool.users import create_credentials
 from tests.job_server import require_nats_server
 
 # The scenarios of one line run at the same time.

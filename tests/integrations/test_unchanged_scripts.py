@@ -11,7 +11,7 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.elastic.script_environment import script_environment
+from geartrain.pool.environment import script_environment
 from tests.integrations.test_elastic_libraries import HAS_LIBRARIES
 from tests.job_server import start_server
 from tests.python_path import python_path

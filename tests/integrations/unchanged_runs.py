@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-from geartrain.elastic.script_environment import END_FILE_VARIABLE
+from geartrain.pool.environment import END_FILE_VARIABLE
 
 SCRIPT = Path(__file__).with_name("unchanged_script.py").absolute()
 

@@ -33,7 +33,7 @@ def invite(
     The first invite creates the pool, and starts its server in the background. Only that command goes to standard
     output. The same name gives the same invite again, until it is revoked.
     """
-    from geartrain.elastic.invite import check_user_name, split_address
+    from geartrain.network.invite import check_user_name, split_address
 
     server = geartrain.JobServer()
     if revoke:

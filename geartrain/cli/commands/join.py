@@ -41,7 +41,7 @@ def join(
     """
     import asyncio
 
-    from geartrain.elastic.pool.machine import Machine
+    from geartrain.pool.machine import Machine
 
     server = geartrain.JobServer()
     loaded = server.machine_invite() if invite is None else geartrain.Invite.load(invite)

@@ -18,8 +18,8 @@ from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.terminal_text import escape_control_characters, wrap_text
 
 if TYPE_CHECKING:
-    from geartrain.elastic.invite import Invite
-    from geartrain.elastic.pool.launcher import RunRequest
+    from geartrain.network.invite import Invite
+    from geartrain.pool.launcher import RunRequest
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -70,7 +70,7 @@ def run(
 
     Give the options of `run` before SCRIPT.
     """
-    from geartrain.elastic.pool.launcher import ProjectState, RunRequest
+    from geartrain.pool.launcher import ProjectState, RunRequest
 
     given = {
         "command": command or None,
@@ -96,7 +96,7 @@ def run(
 
 def train_on_pool(arguments: list[str]) -> int:
     """Run `geartrain train` with these arguments on the pool, and return its exit code."""
-    from geartrain.elastic.pool.launcher import RunRequest
+    from geartrain.pool.launcher import RunRequest
 
     own = [argument for argument in _without_flags(arguments, ("--config",)) if argument != "--pool"]
     return _launch(RunRequest(command=[*_TRAIN, *own]), resume=False)  # the file's options are among the arguments
@@ -105,7 +105,7 @@ def train_on_pool(arguments: list[str]) -> int:
 def _launch(request: RunRequest, *, resume: bool) -> int:
     import asyncio
 
-    from geartrain.elastic.pool.launcher import Launcher
+    from geartrain.pool.launcher import Launcher
 
     _check_command(request.command)
     command = request.command
@@ -118,7 +118,7 @@ def _launch(request: RunRequest, *, resume: bool) -> int:
 
 
 def _check_command(command: list[str]) -> None:
-    from geartrain.elastic.script_environment import END_FILE_VARIABLE
+    from geartrain.pool.environment import END_FILE_VARIABLE
 
     program = command[0]
     if END_FILE_VARIABLE in os.environ:

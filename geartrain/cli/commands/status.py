@@ -48,7 +48,7 @@ def _show_live(invite: str | None) -> None:
     from rich.live import Live
     from rich.text import Text
 
-    from geartrain.elastic.observer import observe
+    from geartrain.pool.status import observe
 
     with closing(observe(invite)) as observer:
         current = observer.read()

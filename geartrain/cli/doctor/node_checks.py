@@ -18,8 +18,8 @@ from geartrain.common.devices import device_name
 from geartrain.common.errors import RunError
 from geartrain.common.resource_limits import available_cores
 from geartrain.common.units import format_bandwidth, format_memory, format_time
-from geartrain.elastic.invite import Invite
-from geartrain.elastic.link_probe import probe_server_link
+from geartrain.network.invite import Invite
+from geartrain.pool.link_probe import probe_server_link
 
 Outcome = Literal["passed", "failed", "not checked", "skipped"]
 """A check is "skipped" if it needs an invite or a program that is absent. That does not affect the verdict."""

@@ -42,11 +42,11 @@ from geartrain.common.units import format_time
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.task.definition import Task
 from geartrain.core.trace.run_files import pretty_json, software_versions, to_jsonable
-from geartrain.elastic.invite import Invite, split_address
 from geartrain.elastic.join import JOIN_VARIABLE
-from geartrain.elastic.loopback_nodes import run_as_nodes
-from geartrain.elastic.nats_program import find_nats_server
-from geartrain.elastic.server import serve
+from geartrain.network.invite import Invite, split_address
+from geartrain.pool.loopback_nodes import run_as_nodes
+from geartrain.pool.nats_program import find_nats_server
+from geartrain.pool.server import serve
 from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.cluster import Cluster

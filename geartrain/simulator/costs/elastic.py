@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import permutations
 
-from geartrain.elastic.chunks import MAX_BYTES_IN_FLIGHT, MAX_REDUNDANT_BYTES
+from geartrain.network.chunks import MAX_BYTES_IN_FLIGHT, MAX_REDUNDANT_BYTES
 from geartrain.simulator.cluster.placement import Placement
 from geartrain.simulator.network.transfer_times import TransferSpec, busiest_link_seconds
 from geartrain.simulator.step_cost import Traffic

@@ -70,6 +70,7 @@ from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Service, StepResult, Worker
 from geartrain.elastic.driver import describe_error
 from geartrain.elastic.join import join_job
+from geartrain.pool.environment import is_started_by_pool
 from geartrain.trainer.callbacks import Callback
 from geartrain.trainer.loop.checkpointer import Checkpointer, TrainState
 from geartrain.trainer.loop.early_stopping import ReachedTarget, StoppingTargets
@@ -346,7 +347,13 @@ class Trainer:
                 with untimed():
                     rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
             if self.elastic is not None:
-                join_job(ctx, self.elastic.invite, self.elastic.timeout, is_main=self.elastic.is_main)
+                join_job(
+                    ctx,
+                    self.elastic.invite,
+                    self.elastic.timeout,
+                    is_main=self.elastic.is_main,
+                    needs_final_model=not is_started_by_pool(),
+                )
             ctx.adapter = None if self.create_adapter is None else self.create_adapter(ctx)
             with collect_optimizers() as optimizers:
                 participant = worker or ctx.bind(self.strategy, self.task)

@@ -13,7 +13,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_toml
 from geartrain.common.storage import is_remote
 from geartrain.core.strategy import Strategy
-from geartrain.elastic.invite import INVITE_PREFIX
+from geartrain.network.invite import INVITE_PREFIX
 from geartrain.tasks.registry import is_registered
 from geartrain.trainer.run.config import TrainConfig, option_values
 from geartrain.trainer.run.run import BaseRun

@@ -15,7 +15,7 @@ from geartrain.common.storage import exists
 from geartrain.common.written_files import written_files
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.task.definition import Task
-from geartrain.elastic.invite import Invite
+from geartrain.network.invite import Invite
 from geartrain.runtime.launch.launch import LaunchedJob
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.trainer.loop.elastic_config import JobSettings

@@ -13,7 +13,7 @@ from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.storage import is_in_memory, is_remote, parse_location, reject_url
 from geartrain.common.units import parse_time
 from geartrain.core.node_role import NodeRole
-from geartrain.elastic.invite import Invite
+from geartrain.network.invite import Invite
 from geartrain.trainer.callbacks import Callback, CallbackLike, StepMetrics
 from geartrain.trainer.loop.early_stopping import StoppingTargets
 from geartrain.trainer.loop.elastic_config import check_can_join

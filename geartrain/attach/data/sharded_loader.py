@@ -1,0 +1,418 @@
+"""The loader that `job.shard` returns: it yields this worker's part of each global batch, from where the job is."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from geartrain.attach.data.batch_source import BatchSource, StepSamples, order_checksum
+from geartrain.attach.data.work_split import BatchShare, LossReduction, Microbatch, WorkPlan, split_each_batch
+from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
+from geartrain.common.errors import RunError, StrategyError
+from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
+
+SplitBatches = Callable[[Sequence[Sequence[Any]], BatchShare], list[Microbatch]]
+
+_MAX_EMPTY_PASSES = 10_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoadedStep:
+    """One worker's data for a step.
+
+    Attributes:
+        index: The position of the step in its epoch, from 0.
+        batches: The collated micro-batches.
+        factors: For each, the factor of its gradients in a loop that averages the micro-batches' losses.
+        microbatches: For each, its samples and its fraction of the job's loss.
+        num_job_samples: The size of the whole step, on all workers.
+        accumulated_fraction: Less than 1 if the epoch ends before the step has its usual number of global batches.
+    """
+
+    epoch: int
+    index: int
+    ends_epoch: bool
+    batches: list[Any]
+    factors: list[float]
+    microbatches: list[Microbatch]
+    num_job_samples: int
+    accumulated_fraction: float
+
+
+class ShardedLoader:
+    """Iterates over the rest of the job's current epoch. Attributes such as `dataset` are those of the user's loader.
+
+    Args:
+        split: One of the functions of `work_split`.
+        unit, max_share, loss_reduction, coupled_loss: See `WorkPlan`. A summed loss needs the default `split`.
+        local: Whether each node has its own dataset.
+    """
+
+    def __init__(
+        self,
+        source: BatchSource,
+        driver: StepDriver,
+        *,
+        split: SplitBatches = split_each_batch,
+        unit: int = 1,
+        max_share: int | None = None,
+        local: bool = False,
+        loss_reduction: LossReduction | None = None,
+        coupled_loss: bool | None = None,
+    ) -> None:
+        self._source = source
+        self._driver = driver
+        self._split = split
+        self._is_local = local
+        self._is_loss_summed = loss_reduction == "sum"
+        self._position = driver.position
+        self._unfinished_epoch: int | None = None
+        self._num_empty_passes = 0
+        self._num_remaining_epochs = 0
+        self._local_reader: _Reader | None = None
+        steps_per_epoch = None
+        if source.num_batches is not None and not local:
+            steps_per_epoch = math.ceil(source.num_batches / source.batches_per_step)
+        if local and source.num_batches is None:
+            raise StrategyError("local data counts by its size, but this dataset has no length; define its __len__")
+        plan = WorkPlan(
+            batch=source.batch_size * source.batches_per_step,
+            loader_batch=source.batch_size,
+            unit=unit,
+            max_share=max_share,
+            local_samples=len(source.dataset) if local else None,
+            steps_per_epoch=steps_per_epoch,
+            dataset=source.dataset,
+            prefetch_steps=source.prefetch_batches,
+            loss_reduction=loss_reduction,
+            coupled_loss=coupled_loss,
+        )
+        driver.set_plan(plan)
+        driver.generators = source.generators
+        driver.on_close = source.stop_workers
+        if source.prepared is not None:
+            from geartrain.attach.data.accelerate_resume import redirect_skipping
+
+            redirect_skipping()
+
+    def __getattr__(self, name: str) -> Any:
+        # `self._source` would recurse on the empty object that `copy` creates.
+        source = super().__getattribute__("_source")
+        return getattr(source.loader if source.prepared is None else source.prepared, name)
+
+    def __len__(self) -> int:
+        if self._is_local:
+            total = self._driver.total_local_samples
+            if not total:
+                raise TypeError("with local data, the length of an epoch is known only once this node has joined")
+            return self._num_local_steps(total) * self._source.batches_per_step
+        if self._source.num_batches is None:
+            raise TypeError("the dataset has no length")
+        return self._source.num_batches
+
+    def __iter__(self) -> Iterator[Any]:
+        if self._source.prepared is None:
+            return (batch for batch, _ in self._microbatches())
+        return self._iterate_for_accelerate(self._source.prepared)
+
+    def _microbatches(self) -> Iterator[tuple[Any, bool]]:
+        """Yield each micro-batch, and whether it is the last of the epoch."""
+        for step in self.steps():
+            for index, batch in enumerate(step.batches):
+                self._driver.dispatcher.scale_gradients(step.factors[index])
+                yield batch, step.ends_epoch and index == len(step.batches) - 1
+
+    def _iterate_for_accelerate(self, prepared: Any) -> Iterator[Any]:
+        """Like Accelerate's loader, move the batches to the device and end the accumulation with the epoch."""
+        from accelerate.utils import send_to_device
+
+        device = prepared.device if hasattr(prepared, "device") else prepared.state.device
+        prepared.begin()
+        try:
+            for batch, ends_epoch in self._microbatches():
+                prepared.end_of_dataloader = ends_epoch
+                yield batch if device is None else send_to_device(batch, device)
+        finally:
+            prepared.end()
+
+    def epochs(self, epochs: range) -> Iterator[int]:
+        """Implement `AttachedJob.epochs`."""
+        driver = self._driver
+        position = self._position
+        remaining = epochs[bisect_left(epochs, position.epoch) :]
+        if remaining and remaining[0] > position.epoch:
+            position.epoch = remaining[0]
+            position.index = 0
+        self._num_remaining_epochs = len(remaining)
+        self._set_length()
+        if not remaining:  # such as range(4, 4), in a script that resumes after its last epoch
+            return
+
+        def has_epoch() -> bool:
+            _, stop, _ = driver.follow_setting(EPOCHS_KEY, (epochs.start, epochs.stop, epochs.step))
+            return bool(position.epoch < stop)
+
+        while has_epoch():
+            if not self._may_still_skip and (driver.begin_step() is None or not has_epoch()):
+                return
+            epoch = position.epoch
+            if position.index > 0:
+                driver.enter_running_epoch()
+            driver.dispatcher.has_batch = False  # the script may have peeked at one
+            yield epoch
+            driver.end_step_if_taken()
+            if not driver.has_ended:
+                self._skip_rest_of_epoch(epoch)
+            if position.epoch == epoch + 1:
+                position.epoch = epoch + epochs.step
+
+    def _set_length(self) -> None:
+        driver = self._driver
+        if driver.plan.steps_per_epoch is not None:
+            num_steps = self._num_remaining_epochs * driver.plan.steps_per_epoch - self._position.index
+            driver.set_length(driver.step + max(0, num_steps))
+
+    @property
+    def _may_still_skip(self) -> bool:
+        """Whether the script has resumed with Accelerate, which skips batches only once the epoch has begun."""
+        driver = self._driver
+        if self._source.prepared is None or driver.has_started or not driver.ctx.node_role.owns_run:
+            return False
+        has_resumed = self._position.epoch > 0 or any(optimizer.state for optimizer in driver.dispatcher.optimizers)
+        return has_resumed and not self._position.is_restored and not driver.observer.resumes
+
+    def skip_first_batches(self, count: int) -> None:
+        """Begin the job after `count` batches of this epoch, unless it knows its position from elsewhere."""
+        driver = self._driver
+        position = self._position
+        if count == 0 or position.is_restored or not driver.ctx.node_role.owns_run:
+            return
+        index, rest = divmod(count, self._source.batches_per_step)
+        if driver.has_started or rest:
+            raise StrategyError(
+                f"the job can skip only whole steps before its first, so it cannot skip these {count} batches.\n"
+                "  load the optimizer's state before job.epochs, or save and load job.state_dict() instead of skipping"
+            )
+        counts = [num_optimizer_steps(optimizer) or 0 for optimizer in driver.dispatcher.optimizers]
+        driver.step = min(counts) or driver.step + index
+        position.index = index
+        if self._num_remaining_epochs:
+            self._set_length()
+
+    def _skip_rest_of_epoch(self, epoch: int | None) -> None:
+        """After a `break`, start a new epoch, as the plain loader would."""
+        position = self._position
+        if position.epoch == epoch:
+            # Workers have prefetched different amounts, so their generators may differ.
+            position.start_next_epoch(self._source.seeded_order(order_checksum(position.order)))
+
+    def steps(self) -> Iterator[LoadedStep]:
+        """Yield the remaining steps of the current epoch. The caller must take each before it asks for the next."""
+        driver = self._driver
+        position = self._position
+        driver.end_step_if_taken()
+        if driver.has_ended:
+            self._count_empty_pass()
+            return
+        self._skip_rest_of_epoch(self._unfinished_epoch)
+        share = driver.begin_step()
+        epoch = position.epoch
+        reader = None
+        while share is not None and position.epoch == epoch:
+            if self._is_local:
+                samples, microbatches, batches = self._read_local_step(share)
+            else:
+                if reader is None or reader.index > position.index:
+                    reader = self._open_epoch()
+                if reader.index < position.index:
+                    reader.skip_to(position.index)
+                    driver.dispatcher.restart_timer()
+                samples, microbatches, batches = reader.read(share)
+                if reader.has_waited_for_workers:
+                    driver.dispatcher.restart_timer()
+                driver.check_same_data(self._source.checksum(samples))
+            ends_epoch = samples.next_order is not None
+            num_job_samples = share.batch if self._is_local else sum(len(batch) for batch in samples.batches)
+            factors = driver.assign(microbatches, num_job_samples)
+            if self._is_loss_summed:
+                factors = self._factors_for_sums(factors, samples, microbatches)
+            driver.note_loaded_step(ends_epoch=ends_epoch)
+            driver.on_step_end = partial(self._advance, samples)
+            ticket = driver.num_ended_steps
+            driver.dispatcher.has_batch = True
+            driver.dispatcher.on_batch(is_last=ends_epoch)
+            yield LoadedStep(
+                epoch=epoch,
+                index=position.index,
+                ends_epoch=ends_epoch,
+                batches=batches,
+                factors=factors,
+                microbatches=microbatches,
+                num_job_samples=num_job_samples,
+                accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,
+            )
+            driver.end_iteration(ticket, ends_epoch=ends_epoch)
+            if ends_epoch:
+                return
+            share = driver.begin_step()
+        self._unfinished_epoch = None
+        driver.hold_schedules()
+
+    def _factors_for_sums(self, factors: list[float], step: StepSamples, microbatches: list[Microbatch]) -> list[float]:
+        """Scale each micro-batch's sum to an estimate of its global batch's sum, which strategies can average."""
+        scaled = []
+        for factor, batch, microbatch in zip(factors, step.batches, microbatches, strict=True):
+            batch_size = self._source.batch_size if self._is_local else len(batch)
+            scaled.append(factor * batch_size / len(microbatch.samples))
+        return scaled
+
+    def _count_empty_pass(self) -> None:
+        self._num_empty_passes += 1
+        if self._num_empty_passes == _MAX_EMPTY_PASSES:
+            raise RunError(
+                "the job has no more steps for this node, but the loop keeps asking for batches.\n"
+                "  loop over job.epochs(count) or job.steps(count), instead of counting the steps yourself"
+            )
+
+    def _open_epoch(self) -> _Reader:
+        position = self._position
+        is_first = self._driver.step <= position.index
+        if self._driver.is_alone and position.index == 0 and not position.is_restored:
+            position.order = self._source.current_order()
+            steps = self._source.read_epoch(position.epoch, None, is_first=is_first)
+        else:
+            steps = self._source.read_epoch(position.epoch, position.order, is_first=is_first)
+
+        def take_step(steps: Iterator[StepSamples], share: BatchShare) -> _TakenStep | None:
+            step = next(steps, None)
+            if step is None:
+                return None
+            return step, self._split(step.batches, share)
+
+        return _Reader(self._source, steps, take_step, self._driver.planned_share)
+
+    def _advance(self, samples: StepSamples) -> None:
+        if samples.next_order is None:
+            self._position.index += 1
+            self._unfinished_epoch = self._position.epoch
+        else:
+            self._position.start_next_epoch(samples.next_order)
+            self._unfinished_epoch = None
+
+    # --- data that is local to each node ---
+
+    def _num_local_steps(self, total_samples: int) -> int:
+        return math.ceil(total_samples / (self._source.batch_size * self._source.batches_per_step))
+
+    def _read_local_step(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
+        if self._local_reader is None:
+            items = self._endless_local_samples()
+            self._local_reader = _Reader(self._source, items, self._take_local_step, self._driver.planned_share)
+        samples, microbatches, batches = self._local_reader.read(share)
+        self._position.local_samples_read += sum(len(batch) for batch in samples.batches)
+        if self._position.index + 1 >= self._num_local_steps(share.total_local_samples):
+            samples = replace(samples, next_order=self._position.order)
+        return samples, microbatches, batches
+
+    def _endless_local_samples(self) -> Iterator[Any]:
+        source = self._source
+        first_pass, offset = divmod(self._position.local_samples_read, len(source.dataset))
+        for number in itertools.count(first_pass):
+            steps = source.read_epoch(number, source.seeded_order(number))
+            samples = (sample for step in steps for batch in step.batches for sample in batch)
+            yield from itertools.islice(samples, offset, None)
+            offset = 0
+
+    def _take_local_step(self, samples: Iterator[Any], share: BatchShare) -> _TakenStep:
+        size = max(share.stop - share.start, 1)
+        count = 1
+        if self._split is split_each_batch:
+            count = self._source.batches_per_step
+        elif self._driver.plan.unit > 1:
+            count = math.ceil(size / self._driver.plan.unit)
+        batches: list[Sequence[Any]] = [list(itertools.islice(samples, math.ceil(size / count))) for _ in range(count)]
+        # The exact fraction, since a share is rounded to whole samples.
+        fraction = len(self._source.dataset) / share.total_local_samples
+        microbatches = self._split(batches, replace(share, start=0, stop=share.batch))
+        weighted = [replace(microbatch, weight=microbatch.weight * fraction) for microbatch in microbatches]
+        return StepSamples(batches=batches), weighted
+
+
+_TakenStep = tuple[StepSamples, list[Microbatch]]
+
+
+class _Reader:
+    """Loads steps. Worker processes prefetch the planned shares, and restart only if the plan has changed.
+
+    Args:
+        items: What `take_step` consumes.
+        take_step: Returns the next step and this worker's part of it, or None at the end.
+        planned_share: See `StepDriver.planned_share`.
+
+    Attributes:
+        index: The number of steps that were read or skipped.
+        has_waited_for_workers: Whether the worker processes had no chance to prefetch the last step.
+    """
+
+    def __init__(
+        self,
+        source: BatchSource,
+        items: Iterator[Any],
+        take_step: Callable[[Iterator[Any], BatchShare], _TakenStep | None],
+        planned_share: Callable[[int], BatchShare],
+    ) -> None:
+        self._source = source
+        self._items = items
+        self._take_step = take_step
+        self._planned_share = planned_share
+        self._requested: deque[BatchShare] | None = None  # the shares of the steps that are being prefetched
+        source.renew_workers()
+        self._loaded: Iterator[Any] = iter(())
+        self.index = 0
+        self.has_waited_for_workers = False
+
+    def skip_to(self, index: int) -> None:
+        deque(itertools.islice(self._items, index - self.index), maxlen=0)
+        self.index = index
+        self._requested = None
+
+    def read(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
+        has_other_share = self._requested is None or (len(self._requested) > 0 and self._requested[0] != share)
+        is_restart = has_other_share and not self._source.is_stream
+        self.has_waited_for_workers = self._source.loader.num_workers > 0 and (is_restart or self.index == 0)
+        if is_restart:
+            self._requested = deque()
+            self._items, ahead = itertools.tee(self._items)
+            self._loaded = self._source.load_indices(self._request_indices(ahead, self._requested))
+        taken = self._take_step(self._items, share)
+        if taken is None:
+            raise RunError(
+                f"the job is at step {self.index} of an epoch, but this loader ends earlier.\n"
+                "  use the dataset and the batch size with which the job began"
+            )
+        self.index += 1
+        samples, microbatches = taken
+        if self._source.is_stream:
+            batches = [self._source.loader.collate_fn(list(microbatch.samples)) for microbatch in microbatches]
+        else:
+            assert self._requested is not None, "the loader has started"
+            batches = [next(self._loaded) for _ in microbatches]
+            self._requested.popleft()
+        return samples, microbatches, batches
+
+    def _request_indices(self, items: Iterator[Any], requested: deque[BatchShare]) -> Iterator[Sequence[Any]]:
+        """Yield the samples of each micro-batch from the open step on. The loader advances this only within `read`."""
+        while True:
+            share = self._planned_share(len(requested))
+            step = self._take_step(items, share)
+            if step is None:
+                return
+            requested.append(share)
+            for microbatch in step[1]:
+                yield microbatch.samples

@@ -1,0 +1,1 @@
+"""Detects loops that a strategy would train wrongly, or that cannot fit."""

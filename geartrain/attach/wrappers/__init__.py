@@ -1,0 +1,1 @@
+"""Models and optimizers that another library has wrapped, or that a strategy must see as one."""

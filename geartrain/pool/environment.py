@@ -1,0 +1,72 @@
+"""The environment with which `geartrain run` and `geartrain join` start a script. It does not import PyTorch."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TypeVar
+
+from geartrain.common.errors import StrategyError
+
+RESUME_VARIABLE = "GEARTRAIN_RESUME"
+"""The environment variable that resumes a script: 1, 0, or the path of what to resume."""
+
+COMMAND_VARIABLE = "GEARTRAIN_COMMAND_HASH"
+"""The environment variable that identifies the command of `geartrain run`. It is noted with each checkpoint."""
+
+NEW_EXPERIMENT_VARIABLE = "GEARTRAIN_NEW_EXPERIMENT"
+"""The environment variable that is 1 if that command was first started without `--resume`."""
+
+STRATEGY_VARIABLE = "GEARTRAIN_STRATEGY"
+"""The environment variable with the strategy that replaces `auto` in a user's script."""
+
+END_FILE_VARIABLE = "GEARTRAIN_END_FILE"
+"""The environment variable with the `end_file` of `script_environment`."""
+
+_Strategy = TypeVar("_Strategy")
+
+_STARTUP_FOLDER = Path(__file__).parents[1] / "integrations" / "startup"
+
+
+def script_environment(environment: Mapping[str, str], *, end_file: Path, strategy: str | None) -> dict[str, str]:
+    """Return the variables that make an unchanged script, and every interpreter that it starts, train as a node.
+
+    Args:
+        environment: The variables that the script gets otherwise.
+        end_file: A new path in an existing folder, which the script creates when the job's training has ended. On the
+            main node, later trainings run alone. On another node, the script then waits a few seconds for the caller
+            to stop all its processes, so that a parent process does not go on to save or upload.
+        strategy: The strategy that replaces `auto`, or None.
+    """
+    folders = [str(_STARTUP_FOLDER)]
+    if environment.get("PYTHONPATH"):
+        folders.append(environment["PYTHONPATH"])
+    variables = {"PYTHONPATH": os.pathsep.join(folders), END_FILE_VARIABLE: str(end_file.absolute())}
+    if strategy is not None:
+        variables[STRATEGY_VARIABLE] = strategy
+    return variables
+
+
+def is_started_by_pool() -> bool:
+    """Return whether `geartrain run` or `geartrain join` has started this process."""
+    return bool(os.environ.get(END_FILE_VARIABLE))
+
+
+def resume_setting() -> bool | str:
+    """Return whether `RESUME_VARIABLE` asks to resume, or the path that it names."""
+    text = os.environ.get(RESUME_VARIABLE, "")
+    return {"": False, "0": False, "1": True}.get(text, text)
+
+
+def replace_auto(strategy: _Strategy) -> _Strategy | str:
+    """Return the strategy of `STRATEGY_VARIABLE`, if that is set. Raises `StrategyError` if the script has another."""
+    requested = os.environ.get(STRATEGY_VARIABLE)
+    if not requested:
+        return strategy
+    if strategy is not None and str(strategy) not in ("auto", requested):
+        raise StrategyError(
+            f"the run asks for the strategy {requested}, which replaces only auto, but the script has {strategy}.\n"
+            "  leave out one of the two"
+        )
+    return requested

@@ -1,0 +1,242 @@
+"""Sends a job's files. A machine asks for the contents that it lacks, and verifies them by the launcher's hashes."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+
+from geartrain.common.errors import RunError
+from geartrain.pool.messages import CHUNK_BYTES, ChunkRequest, FileContent, Manifest
+
+_MAX_SNAPSHOT_BYTES = 2**26
+_PARALLEL_REQUESTS = 16
+_RETRY_SECONDS = 5.0
+_KEEP_SECONDS = 14 * 24 * 3600
+_MANIFEST_FILE = ".geartrain-manifest.json"
+
+
+class KnownHash(BaseModel):
+    """The hash of a large file, for as long as its size and its time of change stay the same."""
+
+    content: FileContent
+    changed_ns: int
+
+
+class FileSource:
+    """The launcher's side. It keeps small files in memory, so the user can edit them while a machine joins late.
+
+    Attributes:
+        hashes: Those of the large files, by their local path, which the next run need not read again.
+    """
+
+    def __init__(self) -> None:
+        self.hashes: dict[str, KnownHash] = {}
+        self._contents: dict[str, bytes | Path] = {}
+
+    def add_files(self, files: Mapping[str, Path], known: Mapping[str, KnownHash]) -> dict[str, FileContent]:
+        """Offer local files, and return their contents by the same names."""
+        contents = {}
+        snapshot_bytes = 0
+        statuses = {name: path.stat() for name, path in files.items()}
+        for name in sorted(files, key=lambda name: statuses[name].st_size):
+            status = statuses[name]
+            snapshot_bytes += status.st_size
+            if snapshot_bytes <= _MAX_SNAPSHOT_BYTES:
+                content = self.add_bytes(files[name].read_bytes())
+            else:
+                content = self._add_large_file(files[name], status, known.get(str(files[name])))
+            contents[name] = content.replace(is_executable=bool(status.st_mode & 0o100))
+        return contents
+
+    def add_bytes(self, data: bytes) -> FileContent:
+        """Offer bytes that no file has."""
+        content = FileContent(sha256=hashlib.sha256(data).hexdigest(), size=len(data))
+        self._contents[content.sha256] = data
+        return content
+
+    def answer(self, request: ChunkRequest) -> bytes | None:
+        """Return the answer to a request, or None if it is for something that this job does not offer."""
+        content = self._contents.get(request.sha256)
+        if content is None:
+            return None
+        data = b""  # of a file that has disappeared. The machine notices, as it does any other change.
+        if isinstance(content, bytes):
+            data = content[request.offset : request.offset + CHUNK_BYTES]
+        else:
+            with suppress(OSError, ValueError), content.open("rb") as file:
+                file.seek(request.offset)
+                data = file.read(CHUNK_BYTES)
+        return request.encode() + b"\n" + data
+
+    def _add_large_file(self, path: Path, status: os.stat_result, known: KnownHash | None) -> FileContent:
+        if known is None or (known.content.size, known.changed_ns) != (status.st_size, status.st_ctime_ns):
+            known = KnownHash(
+                content=FileContent(sha256=_hash_of(path), size=status.st_size), changed_ns=status.st_ctime_ns
+            )
+        self.hashes[str(path)] = known
+        self._contents.setdefault(known.content.sha256, path)
+        return known.content
+
+
+class FileCache:
+    """A machine's side: the contents that it has received, by their hash.
+
+    Args:
+        send: Publishes a request. The caller passes the answers to `handle_answer`.
+    """
+
+    def __init__(self, folder: Path, send: Callable[[bytes], Awaitable[None]]) -> None:
+        self._folder = folder
+        self._send = send
+        self._pending: dict[bytes, asyncio.Future[bytes]] = {}
+        self._slots = asyncio.Semaphore(_PARALLEL_REQUESTS)
+        self._num_requests = 0
+        self._last_answered = 0  # the number of the newest request that has an answer
+        folder.mkdir(exist_ok=True)
+
+    def path(self, content: FileContent) -> Path:
+        """Return where a content is, once it has been fetched."""
+        return self._folder / content.sha256
+
+    def missing(self, files: Mapping[str, FileContent]) -> dict[str, FileContent]:
+        """Return the contents that must be fetched, each under one of its names."""
+        names = {}
+        for name, content in files.items():
+            try:
+                os.utime(self.path(content))  # see `remove_unused`
+            except FileNotFoundError:
+                names[content.sha256] = name
+        return {name: files[name] for name in names.values()}
+
+    async def fetch(self, files: Mapping[str, FileContent]) -> None:
+        """Download what is missing, however long that takes. Raises `RunError` if a file has another hash."""
+        queue = iter(self.missing(files).items())
+
+        async def work() -> None:
+            for name, content in queue:
+                await self._fetch_file(name, content)
+
+        await _run_all(work() for _ in range(_PARALLEL_REQUESTS))
+
+    def handle_answer(self, answer: bytes) -> None:
+        """Process a message from the job's launcher."""
+        request, _, data = answer.partition(b"\n")
+        future = self._pending.get(request)
+        if future is not None and not future.done():
+            future.set_result(data)
+
+    async def _fetch_file(self, name: str, content: FileContent) -> None:
+        """A large file may take longer than a job, so the next one continues its download."""
+        partial = self.path(content).with_suffix(".partial")
+        partial.touch()
+        missing = range(partial.stat().st_size // CHUNK_BYTES * CHUNK_BYTES, content.size, CHUNK_BYTES)
+        offsets = iter(missing)
+        unanswered = set()
+
+        async def work(descriptor: int) -> None:
+            for offset in offsets:
+                unanswered.add(offset)
+                os.pwrite(descriptor, await self._request(ChunkRequest(sha256=content.sha256, offset=offset)), offset)
+                unanswered.remove(offset)
+
+        with partial.open("r+b") as file:
+            try:
+                await _run_all(work(file.fileno()) for _ in missing[:_PARALLEL_REQUESTS])
+            finally:
+                if unanswered:
+                    file.truncate(min(unanswered))
+        if await asyncio.to_thread(_hash_of, partial) != content.sha256:
+            partial.unlink()
+            raise RunError("{} was damaged on the way, or has changed since the job started", name)
+        partial.replace(self.path(content))
+
+    async def _request(self, request: ChunkRequest) -> bytes:
+        payload = request.encode()
+        async with self._slots:
+            future = asyncio.get_running_loop().create_future()
+            self._pending[payload] = future
+            try:
+                while not future.done():
+                    self._num_requests += 1
+                    serial = self._num_requests
+                    await self._send(payload)
+                    await self._wait_until_answered_or_lost(future, serial)
+                self._last_answered = max(self._last_answered, serial)
+                return bytes(future.result())
+            finally:
+                del self._pending[payload]
+
+    async def _wait_until_answered_or_lost(self, future: asyncio.Future[bytes], serial: int) -> None:
+        """Answers come in order, so on a slow link a request is only queued while earlier ones are being answered."""
+        while not future.done():
+            before = self._last_answered
+            await asyncio.wait([future], timeout=_RETRY_SECONDS)
+            if not before < self._last_answered < serial:
+                return
+
+
+def unpack(manifest: Manifest, cache: FileCache, folder: Path) -> None:
+    """Replace the files of the last job in `folder`. What its script has downloaded or built there stays.
+
+    Raises:
+        RunError: If a link would lead a file out of the folder.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    os.utime(folder)
+    record = folder / _MANIFEST_FILE
+    with suppress(OSError, ValueError):
+        for name in Manifest.model_validate_json(record.read_bytes()).files:
+            _remove(_path_inside(folder, name))
+    _remove(record)
+    record.write_bytes(manifest.replace(environment={}).encode())
+    for name, content in manifest.files.items():
+        path = _path_inside(folder, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        _remove(path)
+        shutil.copyfile(cache.path(content), path)  # not a link, since the script may change it
+        path.chmod(0o755 if content.is_executable else 0o644)
+
+
+def remove_unused(folder: Path) -> None:
+    """Delete the entries of `folder` that no job has used for two weeks."""
+    for path in folder.glob("*"):
+        if path.lstat().st_mtime < time.time() - _KEEP_SECONDS:
+            _remove(path)
+
+
+def _path_inside(folder: Path, name: str) -> Path:
+    path = folder / name
+    if not path.parent.resolve().is_relative_to(folder.resolve()):
+        raise RunError("{} would be written outside the job's folder", name)
+    return path
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def _hash_of(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run them concurrently. If one raises, cancel the others and raise that error."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for coroutine in coroutines:
+                group.create_task(coroutine)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None

@@ -1,0 +1,332 @@
+"""`geartrain run`: runs a command as the main node of a new job, and offers it to the machines of the pool."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+import os
+import shlex
+import signal
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from nats.aio.msg import Msg
+from pydantic import BaseModel
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.job_record import JobRecord
+from geartrain.common.output_files import write_private_file
+from geartrain.common.units import format_size
+from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
+from geartrain.elastic.presence import MachineReport
+from geartrain.elastic.protocol import random_id
+from geartrain.network.connection import PersistentConnection, subject
+from geartrain.network.invite import Invite
+from geartrain.pool.environment import (
+    COMMAND_VARIABLE,
+    NEW_EXPERIMENT_VARIABLE,
+    RESUME_VARIABLE,
+    script_environment,
+)
+from geartrain.pool.files import FileSource, KnownHash
+from geartrain.pool.messages import ChunkRequest, JobOffer, Manifest
+from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python, is_python
+from geartrain.pool.selection import FileListing, FileSelection
+from geartrain.pool.server import pool_folder
+from geartrain.pool.speedup import SpeedupMeter
+
+_OFFER_SECONDS = 0.1
+_LISTEN_SECONDS = 0.3  # for the offers of another launcher, and the reports of the machines
+_CONNECT_SECONDS = 1.5
+_PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
+_POLL_SECONDS = 0.05
+_QUIET_SECONDS = 5.0
+_LAST_SAVE_NS = 30 * 10**9  # for which a script may still write after its launcher was killed
+_FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGWINCH", "SIGCONT")
+
+
+class RunRequest(BaseModel):
+    """The arguments of `geartrain run`.
+
+    Attributes:
+        command: What this machine runs. A first word that ends in .py is run with Python.
+        variables: The names of the environment variables to send.
+        num_workers: The processes on this machine. By default, one for each GPU.
+    """
+
+    command: list[str]
+    strategy: str | None = None
+    include: list[str] = []
+    exclude: list[str] = []
+    variables: list[str] = []
+    num_workers: int | None = None
+    min_nodes: int = 1
+
+
+class ProjectState(BaseModel):
+    """What this machine remembers of the runs in the working folder. See `FileSelection` and `FileSource`.
+
+    Attributes:
+        is_new_experiment: Whether the command of `last_run` was first started without `--resume`.
+        open_run: The files from before a run whose outputs have not been noted, as after a power cut. That run was
+            last alive at the modification time of this state's file.
+    """
+
+    last_run: RunRequest | None = None
+    is_new_experiment: bool = False
+    open_run: FileListing | None = None
+    outputs: dict[str, int] = {}
+    hashes: dict[str, KnownHash] = {}
+
+    @classmethod
+    def load(cls) -> ProjectState:
+        """Return the state of the working folder."""
+        try:
+            return cls.model_validate_json(_project_path().read_bytes())
+        except (OSError, ValueError):
+            return cls()
+
+    def save(self) -> None:
+        """Invert `load`."""
+        _project_path().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_private_file(_project_path(), self.model_dump_json())
+
+
+def _project_path() -> Path:
+    return pool_folder() / "projects" / f"{hashlib.sha256(os.fsencode(Path.cwd())).hexdigest()[:16]}.json"
+
+
+class Launcher:
+    """One job. The constructor reads its files, and raises `ConfigurationError` if there are too many.
+
+    Args:
+        node_command: What the other machines run.
+        say: Shows a line to the user.
+    """
+
+    def __init__(
+        self, invite: Invite, request: RunRequest, node_command: Sequence[str], say: Callable[[str], None]
+    ) -> None:
+        self._invite = replace(invite, min_nodes=request.min_nodes)
+        self._request = request
+        self._node_command = node_command
+        self._say = say
+        self._state = ProjectState.load()
+        if self._state.open_run is not None:
+            self._remember_outputs(until_ns=_project_path().stat().st_mtime_ns + _LAST_SAVE_NS)
+        self._selection = self._select_files()
+        self._selection.check_size()
+        self._source = FileSource()
+        self._manifest = self._create_manifest()
+        content = self._source.add_bytes(self._manifest.encode())
+        self._offer = JobOffer(id=random_id(), project=_project_path().stem, manifest=content)
+
+        self._meter = SpeedupMeter()
+        self._record_payload = b""
+        self._rival: str | None = None
+        self._machines: set[str] = set()
+        self._receiving_since: dict[str, float] = {}
+        self._said: set[str] = set()
+        self._requests = asyncio.Queue[tuple[str, bytes]](maxsize=4096)
+        subscriptions = {
+            subject("*", "job"): self._handle_offer,
+            subject("*", "machine", "*"): self._handle_report,
+            subject(invite.user, "main", "*"): self._handle_record,
+        }
+        self._connection = PersistentConnection(invite, "launcher", subscriptions, _PATIENCE_SECONDS)
+        # Offers must not wait behind the files of a machine that joins late.
+        requests = {subject("*", "request", invite.user): self._handle_request}
+        self._file_connection = PersistentConnection(invite, "launcher's files", requests, _PATIENCE_SECONDS)
+
+    def _select_files(self) -> FileSelection:
+        request = self._request
+        arguments = list(self._node_command)
+        if is_python(arguments[0]):
+            arguments[0] = "python"
+        outputs = self._state.outputs
+        return FileSelection(Path.cwd(), arguments, include=request.include, exclude=request.exclude, outputs=outputs)
+
+    def _create_manifest(self) -> Manifest:
+        for name in self._request.variables:
+            if name not in os.environ:
+                raise ConfigurationError("cannot send the variable {!r}, because it is not set; give its name", name)
+        return Manifest(
+            command=tuple(self._selection.arguments),
+            files=self._source.add_files(self._selection.files, self._state.hashes),
+            environment={name: os.environ[name] for name in self._request.variables},
+            strategy=self._request.strategy,
+        )
+
+    async def run(self, command: Sequence[str], *, resume: bool) -> int:
+        """Run `command` here, and return its exit code. Raises `ConfigurationError` if the job cannot start."""
+        coroutines = [self._connection.run(), self._file_connection.run(), self._answer_requests()]
+        tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+        try:
+            await self._listen()
+            if self._state.last_run is None or self._state.last_run.command != self._request.command:
+                self._state.is_new_experiment = not resume
+            self._state.last_run = self._request
+            self._state.open_run = self._selection.listing()
+            self._state.hashes = self._source.hashes
+            self._state.save()
+            with tempfile.TemporaryDirectory() as folder:
+                begin = time.monotonic()
+                code = await self._run_script(list(command), Path(folder), resume)
+                result = self._meter.describe(time.monotonic() - begin)
+            await self._end_offer()
+            self._remember_outputs()
+            if result is not None and code == 0:
+                self._say(result)
+            elif result is not None:
+                self._say("the job has stopped; `geartrain run --resume` continues from its last checkpoint")
+            return code
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def _listen(self) -> None:
+        """Make sure that the pool is free, and say who is in it."""
+        deadline = time.monotonic() + _CONNECT_SECONDS
+        while self._connection.current is None and time.monotonic() < deadline:
+            if self._connection.rejection is not None:
+                raise self._connection.rejection
+            await asyncio.sleep(_POLL_SECONDS / 5)
+        if self._connection.current is None:
+            self._say(f"starting alone, and trying again to reach the pool ({self._connection.error})")
+            return
+        await asyncio.sleep(_LISTEN_SECONDS)
+        if self._rival is not None:
+            raise ConfigurationError(
+                "the pool runs one job at a time, and is busy with one from {}\n"
+                "  wait for it (see `geartrain status`), or run your script without geartrain",
+                self._rival,
+            )
+        files = self._manifest.files
+        if self._machines:
+            size = format_size(sum(content.size for content in files.values()))
+            self._say(f"starting here and on {', '.join(sorted(self._machines))}, with {len(files)} file(s) ({size})")
+        else:
+            self._say("starting alone; no other machine of the pool is online yet")
+        if self._selection.secrets:
+            names = shlex.join(sorted(self._selection.secrets)[:5])
+            self._say(f"not sending what looks like a secret: {names} (see `geartrain run --include`)")
+
+    async def _run_script(self, command: list[str], folder: Path, resume: bool) -> int:
+        if command[0].endswith(".py"):
+            command = [find_python(), *command]
+        end_file = folder / "ended"
+        self._invite.write(folder / "invite")  # trackers may record the environment
+        environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
+        environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
+        environment[COMMAND_VARIABLE] = hashlib.sha256(os.fsencode(shlex.join(self._request.command))).hexdigest()
+        environment[NEW_EXPERIMENT_VARIABLE] = str(int(self._state.is_new_experiment))
+        if resume:
+            environment[RESUME_VARIABLE] = "1"
+        script = ScriptProcesses(command, environment, self._request.num_workers or default_num_workers(command))
+        with ExitStack() as cleanup:
+            cleanup.callback(script.release)
+            _forward_signals(script, cleanup)
+            next_offer = 0.0
+            while (code := script.poll()) is None:
+                if time.monotonic() >= next_offer:
+                    next_offer = time.monotonic() + _OFFER_SECONDS
+                    self._offer = self._offer.replace(has_ended=end_file.exists())
+                    await self._publish_offer()
+                    self._read_record()
+                    with suppress(OSError):
+                        os.utime(_project_path())  # see `ProjectState.open_run`
+                await asyncio.sleep(_POLL_SECONDS)
+        self._read_record()
+        return code
+
+    async def _publish_offer(self) -> None:
+        payload = encode_heartbeat(self._invite.machine_name, self._offer)
+        await self._connection.publish(subject(self._invite.user, "job"), payload)
+
+    async def _end_offer(self) -> None:
+        self._offer = self._offer.replace(has_ended=True)
+        await self._publish_offer()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._connection.flush(), _CONNECT_SECONDS)
+
+    def _remember_outputs(self, until_ns: float = math.inf) -> None:
+        assert self._state.open_run is not None, "a run has begun"
+        with suppress(OSError, ConfigurationError):  # the script may have deleted anything
+            self._state.outputs |= self._select_files().outputs_since(self._state.open_run, until_ns)
+            self._state.open_run = None
+            self._state.outputs = {name: time for name, time in self._state.outputs.items() if os.path.exists(name)}
+            self._state.save()
+
+    def _handle_record(self, message: Msg) -> None:
+        self._record_payload = message.data or self._record_payload  # a fast job sends too many to parse them all
+
+    def _read_record(self) -> None:
+        heartbeat = parse_heartbeat(self._record_payload, JobRecord)
+        if heartbeat is not None and heartbeat.message is not None:
+            self._meter.update(heartbeat.message)
+
+    def _handle_offer(self, message: Msg) -> None:
+        heartbeat = parse_heartbeat(message.data, JobOffer)
+        if heartbeat is not None and (heartbeat.message is None or not heartbeat.message.has_ended):
+            self._rival = heartbeat.header.node
+
+    def _handle_report(self, message: Msg) -> None:
+        _, user, _, name = message.subject.split(".")
+        heartbeat = parse_heartbeat(message.data, MachineReport)
+        if heartbeat is None or user == self._invite.user or self._offer.has_ended:
+            return
+        report = heartbeat.message
+        if report is None:
+            self._say_once(f"{describe_version_mismatch(heartbeat.header)}; install the same version on both")
+            return
+        self._machines.add(name)
+        if report.job_id != self._offer.id:
+            return
+        if report.error is not None:
+            lines = [f"{name} failed, and will try again; the job continues", report.error]
+            for word in sorted(self._selection.unsent):
+                if word in report.error:
+                    lines.append(f"{word} was not sent; to send it, use `geartrain run --include {word}`")
+            if "No module named" in report.error and "PYTHONPATH" in os.environ.keys() - self._manifest.environment:
+                lines.append("or, if it is on your PYTHONPATH, use `geartrain run --env PYTHONPATH`")
+            self._say_once("\n  ".join(lines))
+        elif report.state == "receiving files":
+            since = self._receiving_since.setdefault(name, time.monotonic())
+            if time.monotonic() - since > _QUIET_SECONDS:
+                self._say_once(f"{name} is receiving the files, and will join when it has them")
+
+    def _say_once(self, line: str) -> None:
+        if line not in self._said:
+            self._said.add(line)
+            self._say(line)
+
+    def _handle_request(self, message: Msg) -> None:
+        with suppress(asyncio.QueueFull):
+            self._requests.put_nowait((message.subject.split(".")[1], message.data))
+
+    async def _answer_requests(self) -> None:
+        while True:
+            user, payload = await self._requests.get()
+            with suppress(ValueError):
+                answer = self._source.answer(ChunkRequest.model_validate_json(payload))
+                if answer is not None:
+                    await self._file_connection.publish(subject(self._invite.user, "file", user), answer)
+            await asyncio.sleep(0)
+
+
+def _forward_signals(script: ScriptProcesses, cleanup: ExitStack) -> None:
+    def suspend(signum: int, frame: object) -> None:
+        script.send_signal(signal.SIGSTOP)  # in a session of its own, it would ignore Ctrl-Z
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+    cleanup.callback(signal.signal, signal.SIGTSTP, signal.signal(signal.SIGTSTP, suspend))
+    for name in _FORWARDED_SIGNALS:
+        number = signal.Signals[name]
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            previous = signal.signal(number, lambda signum, frame: script.send_signal(signum))
+            cleanup.callback(signal.signal, number, previous)

@@ -1,0 +1,293 @@
+"""`geartrain join`: waits for jobs, and runs a node of each. It does not import PyTorch."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from filelock import FileLock, Timeout
+from nats.aio.msg import Msg
+from pydantic import ValidationError
+
+from geartrain.common.errors import ConfigurationError, GeartrainError, RunError
+from geartrain.common.number_format import format_duration
+from geartrain.common.units import format_size
+from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
+from geartrain.elastic.presence import MachineReport
+from geartrain.network.connection import PersistentConnection, subject
+from geartrain.network.invite import Invite, InviteRevokedError
+from geartrain.pool.environment import RESUME_VARIABLE, script_environment
+from geartrain.pool.files import FileCache, remove_unused, unpack
+from geartrain.pool.messages import JobOffer, Manifest
+from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python, is_python
+from geartrain.pool.server import pool_folder
+
+FIRST_BACKOFF_SECONDS = 5.0
+
+_MAX_BACKOFF_SECONDS = 300.0
+_REPORT_SECONDS = 0.2
+_POLL_SECONDS = 0.1
+_PATIENCE_SECONDS = 10.0
+_QUIET_SECONDS = 3.0  # a shorter outage is not mentioned
+_REPLACE_SECONDS = 2.0  # of a launcher's silence, after which another one's job replaces its own
+_ABANDON_SECONDS = 30.0  # of its silence, after which its job is stopped
+_LEAVE_SECONDS = 5.0
+_LOG_TAIL_BYTES = 2**14
+_MAX_ERROR_LENGTH = 600
+_EXCEPTION_LINE = re.compile(r"^(?:\[rank\d+\]: )?((?:\w+\.)*\w*(?:Error|Exception)\b.*(?:\n {2}\S.*)*)", re.MULTILINE)
+
+
+@dataclass
+class _Job:
+    """The job that this machine helps with. `launcher` is the user whose subject has carried the offer."""
+
+    offer: JobOffer
+    launcher: str
+    launcher_name: str
+    last_heard: float
+    task: asyncio.Task[None] | None = None
+
+
+class Machine:
+    """This machine's membership of a pool.
+
+    Args:
+        num_workers: The processes of each node. By default, one for each GPU.
+        say: Shows a line to the user.
+        on_accepted: Called when the server accepts the invite for the first time.
+    """
+
+    def __init__(
+        self, invite: Invite, num_workers: int | None, say: Callable[[str], None], on_accepted: Callable[[], None]
+    ) -> None:
+        self._invite = invite
+        self._num_workers = num_workers
+        self._say = say
+        self._on_accepted: Callable[[], None] | None = on_accepted
+        self._folder = pool_folder() / "machines" / invite.machine_name
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._cache = FileCache(self._folder / "files", self._send_request)
+        self._job: _Job | None = None
+        self._report = MachineReport()
+        self._other_version: str | None = None
+        self._last_connected = time.monotonic()
+        self._is_connected: bool | None = None  # as last said
+        subscriptions = {subject("*", "job"): self._handle_offer, subject("*", "file", invite.user): self._handle_file}
+        self._connection = PersistentConnection(invite, invite.machine_name, subscriptions, _PATIENCE_SECONDS)
+
+    async def run(self) -> int:
+        """Help with jobs until a signal arrives, and return its number.
+
+        Raises:
+            ConfigurationError: If the invite is revoked, or is already in use on this machine.
+        """
+        lock = FileLock(self._folder / "lock")
+        try:
+            lock.acquire(blocking=False)
+        except Timeout:
+            raise ConfigurationError("`geartrain join` is already running here as {}", self._invite.user) from None
+        self._invite.write(self._folder / "invite")
+        signals: list[int] = []
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(signum) is not signal.SIG_IGN:  # as under nohup
+                asyncio.get_running_loop().add_signal_handler(signum, signals.append, signum)
+        connection = asyncio.create_task(self._connection.run())
+        try:
+            while not signals:
+                self._check_connection()
+                await self._follow_job()
+                await self._publish_report()
+                await asyncio.sleep(_REPORT_SECONDS)
+            return signals[0]
+        finally:
+            await self._stop_job()
+            self._report = MachineReport(has_left=True)
+            await self._publish_report()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._connection.flush(), 1.0)
+            connection.cancel()
+            lock.release()
+
+    def _check_connection(self) -> None:
+        if isinstance(self._connection.rejection, InviteRevokedError):
+            raise self._connection.rejection
+        if self._connection.current is not None:
+            self._last_connected = time.monotonic()
+            if self._on_accepted is not None:
+                self._on_accepted()
+                self._on_accepted = None
+            if not self._is_connected:
+                self._say("Connected." if self._job is not None else "Connected, and waiting for a job.")
+            self._is_connected = True
+        elif self._is_connected is not False and time.monotonic() - self._last_connected > _QUIET_SECONDS:
+            advice = "This machine keeps trying. Check `geartrain status` on the server's machine, and its firewall."
+            self._say(f"Not connected: {self._connection.error}\n{advice}")
+            self._is_connected = False
+
+    async def _publish_report(self) -> None:
+        name = self._invite.machine_name
+        await self._connection.publish(
+            subject(self._invite.user, "machine", name), encode_heartbeat(name, self._report)
+        )
+
+    # --- following the launchers --------------------------------------------------------------------------------------
+
+    def _handle_offer(self, message: Msg) -> None:
+        launcher = message.subject.split(".")[1]
+        heartbeat = parse_heartbeat(message.data, JobOffer)
+        if heartbeat is None or launcher == self._invite.user:  # this machine is that job's main node
+            return
+        offer = heartbeat.message
+        job = self._job
+        if offer is None:
+            if self._other_version != heartbeat.header.version:
+                self._other_version = heartbeat.header.version
+                self._say(f"Cannot help: {describe_version_mismatch(heartbeat.header)}")
+        elif job is not None and (job.launcher, job.offer.id) == (launcher, offer.id):
+            job.offer = offer
+            job.last_heard = time.monotonic()
+        elif job is None and not offer.has_ended:
+            self._job = _Job(offer, launcher, heartbeat.header.node, time.monotonic())
+        elif job is not None and not offer.has_ended and time.monotonic() - job.last_heard > _REPLACE_SECONDS:
+            job.offer = job.offer.replace(has_ended=True)
+
+    async def _follow_job(self) -> None:
+        job = self._job
+        if job is None:
+            return
+        silence = min(time.monotonic() - job.last_heard, self._connection.unbroken_seconds())
+        if job.offer.has_ended or silence > _ABANDON_SECONDS:
+            await self._stop_job()
+            self._say(f"The job of {job.launcher_name} has ended. Waiting for the next one.")
+        elif job.task is None:
+            job.task = asyncio.create_task(self._help(job))
+        elif job.task.done():
+            job.task.result()  # a bug must not go unnoticed
+
+    async def _stop_job(self) -> None:
+        if self._job is not None and self._job.task is not None:
+            self._job.task.cancel()
+            while not self._job.task.done():
+                await self._publish_report()
+                await asyncio.wait([self._job.task], timeout=_REPORT_SECONDS)
+        self._job = None
+        self._report = MachineReport()
+
+    async def _send_request(self, payload: bytes) -> None:
+        if self._job is not None:
+            await self._connection.publish(subject(self._invite.user, "request", self._job.launcher), payload)
+
+    def _handle_file(self, message: Msg) -> None:
+        if self._job is not None and message.subject.split(".")[1] == self._job.launcher:
+            self._job.last_heard = time.monotonic()  # on a slow link, the offers wait behind the chunks
+            self._cache.handle_answer(message.data)
+
+    # --- running a node -----------------------------------------------------------------------------------------------
+
+    async def _help(self, job: _Job) -> None:
+        """Run the job's node until its training has ended. After a failure, wait longer each time."""
+        backoff = FIRST_BACKOFF_SECONDS
+        folder = self._folder / "jobs" / f"{job.launcher}-{job.offer.project}"
+        while True:
+            begin = time.monotonic()
+            try:
+                self._report = MachineReport(state="receiving files", job_id=job.offer.id)
+                manifest = await self._receive(job, folder)
+                self._report = MachineReport(state="starting", job_id=job.offer.id)
+                await self._run_node(manifest, folder)
+                self._report = MachineReport()
+                return
+            except (GeartrainError, OSError) as error:
+                problem = str(error)[:_MAX_ERROR_LENGTH]
+            if time.monotonic() - begin > _MAX_BACKOFF_SECONDS:
+                backoff = FIRST_BACKOFF_SECONDS
+            self._report = MachineReport(state="failed", job_id=job.offer.id, error=problem)
+            self._say(f"The node failed, and starts again in {format_duration(backoff)}:\n  {problem}")
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
+
+    async def _receive(self, job: _Job, folder: Path) -> Manifest:
+        await self._cache.fetch({"the list of files": job.offer.manifest})
+        path = self._cache.path(job.offer.manifest)
+        try:
+            manifest = Manifest.model_validate_json(path.read_bytes())
+        except ValidationError as error:
+            raise RunError("the job was refused: {}", error.errors()[0]["msg"]) from None
+        finally:
+            path.unlink()  # it may hold the user's variables
+        missing = self._cache.missing(manifest.files)
+        self._say(f"{job.launcher_name} runs: {shlex.join(manifest.command)}")
+        if missing:
+            size = format_size(sum(content.size for content in missing.values()))
+            self._say(f"Receiving {len(missing)} of {len(manifest.files)} file(s) ({size}).")
+        await self._cache.fetch(missing)
+        # A thread cannot be cancelled, and the next job must not unpack at the same time.
+        unpacking = asyncio.create_task(asyncio.to_thread(unpack, manifest, self._cache, folder))
+        try:
+            await asyncio.shield(unpacking)
+        finally:
+            await asyncio.wait([unpacking])
+        remove_unused(self._folder / "files")
+        remove_unused(self._folder / "jobs")
+        return manifest
+
+    async def _run_node(self, manifest: Manifest, folder: Path) -> None:
+        command = list(manifest.command)
+        if command[0] == "python":
+            command[0] = find_python()
+        elif command[0].endswith(".py"):
+            command.insert(0, find_python())
+        end_file = self._folder / "ended"
+        end_file.unlink(missing_ok=True)
+        environment = os.environ | manifest.environment
+        environment |= script_environment(environment, end_file=end_file, strategy=manifest.strategy)
+        environment.update(GEARTRAIN_JOIN=str(self._folder / "invite"), PYTHONUNBUFFERED="1", PWD=str(folder))
+        environment.pop("GEARTRAIN_MAIN", None)
+        environment.pop(RESUME_VARIABLE, None)
+
+        log_path = self._folder / "node.log"
+        num_workers = self._num_workers or default_num_workers(command)
+        with log_path.open("wb") as log:
+            script = ScriptProcesses(command, environment, num_workers, folder=folder, log=log)
+        self._say(f"Started. Its output goes to {log_path}")
+        try:
+            while script.poll() is None and not end_file.exists():
+                await asyncio.sleep(_POLL_SECONDS)
+        except asyncio.CancelledError:
+            script.send_signal(signal.SIGTERM)  # a node that says goodbye spares the others a wait
+            deadline = time.monotonic() + _LEAVE_SECONDS
+            while script.poll() is None and not end_file.exists() and time.monotonic() < deadline:
+                await asyncio.sleep(_POLL_SECONDS)
+            raise
+        finally:
+            script.kill()
+        code = script.poll()
+        if code and not end_file.exists():
+            raise RunError("{}", describe_failure(log_path, code, command[0]))
+
+
+def describe_failure(log_path: Path, code: int, program: str) -> str:
+    """Return the error with which the output of `program` ends, and what to do about a missing package or file."""
+    with log_path.open("rb") as log:
+        log.seek(max(0, log_path.stat().st_size - _LOG_TAIL_BYTES))
+        text = log.read().decode(errors="replace").strip()
+    if code == 128 + signal.SIGKILL:
+        return "its process was killed, perhaps because the machine ran out of memory"
+    errors = _EXCEPTION_LINE.findall(text)
+    last_line = text.splitlines()[-1].strip() if text else "no output"
+    problem = (errors[-1] if errors else f"exit code {code}, after: {last_line}")[: _MAX_ERROR_LENGTH - 150]
+    if "No module named" in problem:
+        if is_python(program):
+            return f"{problem}\n  install it on that machine, for {program}"
+        return f"{problem}\n  add it to the environment that {program} uses on that machine"
+    if re.search("No such file|FileNotFound|not a local folder|does not exist", problem):
+        return f"{problem}\n  to send a file or a folder, use `geartrain run --include PATH`"
+    return problem

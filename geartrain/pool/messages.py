@@ -1,0 +1,65 @@
+"""What launchers and machines tell each other. See `subject` for who may send each message."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import AfterValidator, Field, NonNegativeInt
+
+from geartrain.common.job_record import Identifier, Message
+
+CHUNK_BYTES = 2**18
+
+
+def check_relative_path(path: str) -> str:
+    """Return `path`. Raises `ValueError` unless it names a file below the folder to which it is joined."""
+    if any(part in ("", ".", "..") for part in path.split("/")) or "\\" in path or not path.isprintable():
+        raise ValueError(f"{path!r} is not a plain relative path")
+    return path
+
+
+Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+
+
+class FileContent(Message):
+    """Identifies the bytes of a file."""
+
+    sha256: Sha256
+    size: NonNegativeInt
+    is_executable: bool = False
+
+
+class Manifest(Message):
+    """What a machine needs in order to help with a job. It is sent like a file.
+
+    Attributes:
+        command: Runs in the folder with the files. A first word "python" stands for the machine's own interpreter.
+        environment: The variables that the user has asked to send.
+        strategy: Replaces `auto`.
+    """
+
+    command: Annotated[tuple[str, ...], Field(min_length=1)]
+    files: dict[Annotated[str, AfterValidator(check_relative_path)], FileContent]
+    environment: dict[str, str] = Field(default_factory=dict)
+    strategy: str | None = None
+
+
+class JobOffer(Message):
+    """The heartbeat of a launcher.
+
+    Attributes:
+        project: Identifies the launcher's working folder. Its jobs share a folder on each machine.
+        has_ended: Whether the machines should stop their nodes.
+    """
+
+    id: Identifier
+    project: Identifier
+    manifest: FileContent
+    has_ended: bool = False
+
+
+class ChunkRequest(Message):
+    """Asks for up to `CHUNK_BYTES` of a file. The answer repeats the request, followed by a newline and the bytes."""
+
+    sha256: Sha256
+    offset: NonNegativeInt
