@@ -58,7 +58,7 @@ class Members:
 class SharedState(Protocol):
     """The state that is equal on all members at the start of a round, and that a worker which was away needs.
 
-    It consists of tensors and JSON values in nested lists and dictionaries. A new worker may lack some of the tensors,
+    It consists of tensors and the values and containers of `typed_json`. A new worker may lack some of the tensors,
     such as an optimizer's moments. If the rounds average gradients, the entries "model" and "optimizer" hold what the
     optimizer's steps change; see `Membership.log_mean`.
     """

@@ -1,4 +1,4 @@
-"""The step hooks of `ddp`. Sparse gradients, a preset's delay and momentum correction are optional parts of them.
+"""The step hooks of `ddp`. Sparse gradients and momentum correction are optional parts of them.
 
 Each step is one round of `Context.membership`. If a member is lost, the reducer restores this worker's own gradients,
 and the remaining members exchange them again. In an elastic job, a task repeats the whole step with new shares instead.
@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer, bucket_specs
+from geartrain.comm.gradients.bucket_reducer import ExchangeState, create_reducer, plan_offloading
 from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
-from geartrain.comm.offload_plan import offload_bucket_numel
+from geartrain.comm.gradients.shared_state import load_model_and_optimizer, model_and_optimizer_state
 from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.core.context import Context
-from geartrain.core.elastic import RepeatStep, adapt_option
+from geartrain.core.elastic import RepeatStep
 from geartrain.core.gradients.buckets import (
     Bucket,
     BucketLayout,
@@ -37,18 +37,14 @@ from geartrain.core.optim.hyperparameters import sgd_momentum
 from geartrain.core.sync.gradient_sync import BucketExchange, GradientSyncHooks
 
 if TYPE_CHECKING:
-    from geartrain.comm.gradients.delay import GradientDelay
     from geartrain.comm.gradients.sparse_rows import SparseRows
-
-_KERNEL_OPTIONS = ("fused", "foreach", "capturable")
-"""The options of an optimizer that each node chooses for its own device."""
 
 
 class DDPHooks(GradientSyncHooks):
     """Passes the gradient buckets through a `Reducer`.
 
     Args:
-        bucket_size, overlap, momentum_correction, delay: The options of `DDP`.
+        bucket_size, overlap, momentum_correction: The options of `DDP`.
         may_offload: Whether a large model keeps its state in host memory.
         sparse_rows: Reduces the sparse gradients, if the model has any.
     """
@@ -65,7 +61,6 @@ class DDPHooks(GradientSyncHooks):
         bucket_size: int | None,
         overlap: bool,
         momentum_correction: bool | None,
-        delay: bool,
         may_offload: bool,
         sparse_rows: SparseRows | None,
     ) -> None:
@@ -76,13 +71,12 @@ class DDPHooks(GradientSyncHooks):
         self._may_offload = may_offload
         self._bucket_numel: int | None = None  # None unless the state is offloaded
         self._sparse_rows = sparse_rows
-        # Delayed gradients belong to the workers of the step before, so those cannot change.
-        self._members_can_change = ctx.members_can_change and not delay
+        self._members_can_change = ctx.members_can_change
         self._is_plain_all_reduce = (
             parts.all_reduce_algorithm is not None and sparse_rows is None and not self._members_can_change
         )
         if momentum_correction is None:
-            momentum_correction = parts.error_feedback and not delay and bool(sgd_momentum(loop.optimizer))
+            momentum_correction = parts.error_feedback and bool(sgd_momentum(loop.optimizer))
         self._moved_momentum = None
         self._compresses_momentum = False
         if momentum_correction and parts.codec.aggregation == "pairs":
@@ -92,21 +86,10 @@ class DDPHooks(GradientSyncHooks):
             self._compresses_momentum = True
 
         self._layouts: Sequence[BucketLayout] = ()
-        layouts: Sequence[BucketLayout] = bucket_layouts(trainable_parameters(loop.model), bucket_size)
-        self._delay: GradientDelay | None = None
-        if delay:
-            from geartrain.comm.gradients.delay import GradientDelay  # only papers' presets need it
-
-            layouts = self._plan_offloading(layouts)
-            self._delay = GradientDelay(loop, layouts, self._bucket_numel)
-        super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=overlap and not delay)
-        if delay:
-            self.owns_step = True
-            self.sums_gradients = False
-            self.consumes_gradients = True
-        else:
-            self.needs_own_weight = self._members_can_change or parts.aggregator is not None
-            self.consumes_gradients = bool(self.exchange.gradient_history())
+        layouts = bucket_layouts(trainable_parameters(loop.model), bucket_size)
+        super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=overlap)
+        self.needs_own_weight = self._members_can_change or parts.aggregator is not None
+        self.consumes_gradients = bool(self.exchange.gradient_history())
 
         self._replica = trainable_parameters(loop.model)
         self._buffer_guard = None if ctx.elastic is None else BufferGuard(loop.model)
@@ -125,10 +108,8 @@ class DDPHooks(GradientSyncHooks):
         if self._sparse_rows is not None:
             layouts = self._sparse_rows.take_tables(layouts)
             self._skip_unused = self._loop.skip_unused and bool(layouts)
-        has_delay = self._delay is not None
-        if not has_delay:
-            layouts = self._plan_offloading(layouts)
-        super().replace_buckets([] if has_delay else layouts)  # a delay has its own buffers
+        layouts, self._bucket_numel = plan_offloading(layouts, self._bucket_size, may_offload=self._may_offload)
+        super().replace_buckets(layouts)
         history = {}
         if self._layouts:
             history = self._history_by_parameter()
@@ -136,23 +117,15 @@ class DDPHooks(GradientSyncHooks):
         self._layouts = layouts
         specs = bucket_specs(layouts)
         momentum = self._moved_momentum.factor if self._moved_momentum else None
-        if self._bucket_numel is None:
-            self._reducer = Reducer(
-                self._parts, self._ctx, specs, background=has_delay, overlap=self._overlap, momentum=momentum
-            )
-        else:
-            from geartrain.comm.exchange.offloaded_reducer import OffloadedReducer
-
-            self._reducer = OffloadedReducer(
-                self._parts,
-                self._ctx,
-                specs,
-                bucket_numel=self._bucket_numel,
-                values_on_host=has_delay,
-                background=has_delay,
-                overlap=self._overlap,
-                momentum=momentum,
-            )
+        self._reducer = create_reducer(
+            self._parts,
+            self._ctx,
+            specs,
+            self._bucket_numel,
+            background=False,
+            overlap=self._overlap,
+            momentum=momentum,
+        )
         self._momentum = None
         if self._compresses_momentum:
             self._momentum = CompressedMomentum(specs, self._loop.optimizer, self._bucket_numel)
@@ -160,14 +133,6 @@ class DDPHooks(GradientSyncHooks):
         for parameter, tensors in self._history_by_parameter().items():
             for tensor, earlier in zip(tensors, history.get(parameter, ()), strict=False):
                 tensor.copy_(earlier)
-
-    def _plan_offloading(self, layouts: Sequence[BucketLayout]) -> Sequence[BucketLayout]:
-        """Decide whether to offload the state, and return the layouts to use."""
-        if self._may_offload:
-            self._bucket_numel = offload_bucket_numel(sum(layout.numel for layout in layouts))
-        if self._bucket_numel is None:
-            return layouts
-        return offloaded_layouts(layouts, self._bucket_size, self._bucket_numel)
 
     def _create_buckets(self, layouts: Sequence[BucketLayout]) -> GradientBuckets:
         if self._bucket_numel is None:
@@ -193,14 +158,8 @@ class DDPHooks(GradientSyncHooks):
         return history
 
     def gradient_group(self, ctx: WorkerGroups) -> dist.ProcessGroup | None:
-        if self._members_can_change:  # A collective outside of the round would wait for a lost worker.
-            return None
-        if self._delay is None:
-            return ctx.workers
-        if self._parts.aggregator is not None:  # It needs each worker's own mean.
-            return None
-        # A new group, so that the all-reduce of token counts does not queue behind the gradients in flight.
-        return ctx.group(range(ctx.num_workers))
+        # A collective outside of the round would wait for a lost worker.
+        return None if self._members_can_change else ctx.workers
 
     # --- forward and backward ---
 
@@ -262,9 +221,6 @@ class DDPHooks(GradientSyncHooks):
 
     @torch.no_grad()
     def after_backward(self) -> None:
-        if self._delay is not None:
-            self._start_delayed_reduction(self._delay)
-            return
         if not self._sync_started:
             self._begin_sync()
         self._buckets.flush()
@@ -356,63 +312,7 @@ class DDPHooks(GradientSyncHooks):
             self._reducer.undo_round()
             members = None
 
-    # --- delay ---
-
-    def _start_delayed_reduction(self, delay: GradientDelay) -> None:
-        assert self._members is not None, "a delay has fixed members"
-        delay.current.pack()
-        self.wait_for_transfers()
-        # Start before unpacking, so that the link is idle for as short a time as possible.
-        weight = self._loop.batch_weight()
-        for index, flat in enumerate(delay.current.flats):
-            self._reducer.start(index, flat, weight, self._members)
-        delay.swap()
-
-    def wait_for_transfers(self) -> None:
-        if self._delay is not None:
-            self._reducer.wait()
-            if self._is_user_loop:
-                self._reducer.clear_residuals_after_overflow(self._delay.previous.flats)
-
-    def step(self, optimizer_step: Callable[[], Any]) -> None:
-        if self._delay is not None and not self._delay.has_update:
-            self._delay.clear_gradients()
-        optimizer_step()
-
-    @property
-    def needs_load_hook(self) -> bool:
-        return self._delay is not None
-
-    def on_weights_loaded(self) -> None:
-        if self._delay is not None:
-            self._delay.has_update = False
-
-    def on_loss_scale_changed(self, factor: float) -> None:
-        if self._delay is not None:
-            self.wait_for_transfers()
-            for flat in self._delay.previous.flats:
-                flat.mul_(factor)
-        super().on_loss_scale_changed(factor)
-
-    def finish(self) -> None:
-        if self._delay is not None:
-            self.wait_for_transfers()
-            self._delay.apply_last()
-
     # --- state ---
-
-    def state_dict(self) -> dict[str, Any]:
-        self.wait_for_transfers()
-        state = super().state_dict()
-        if self._delay is not None:
-            state.update(self._delay.state_dict())
-        return state
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.wait_for_transfers()
-        super().load_state_dict(state)
-        if self._delay is not None:
-            self._delay.load_state_dict(state)
 
     def replica_tensors(self) -> list[Tensor]:
         return list(self._replica)
@@ -442,79 +342,3 @@ class DDPHooks(GradientSyncHooks):
         self._reducer.close()
         if self._moved_momentum is not None:
             self._moved_momentum.restore()
-
-
-def offloaded_layouts(
-    layouts: Sequence[BucketLayout], bucket_size: int | None, bucket_numel: int
-) -> list[BucketLayout]:
-    """Return the parameters of `layouts` in buckets of at most `bucket_numel` values, unless a tensor is larger."""
-    parameters = [parameter for layout in layouts for parameter in layout.parameters]
-    max_size = bucket_numel * min(parameter.element_size() for parameter in parameters)
-    return bucket_layouts(parameters[::-1], bucket_size, max_size)
-
-
-class ExchangeState(BucketExchange):
-    """The state of a reducer and of the momenta that pass through it.
-
-    Args:
-        is_saved: False if nothing depends on earlier steps. Checkpoints then suit every layout.
-    """
-
-    def __init__(self, reducer: Reducer, momentum: CompressedMomentum | None, *, is_saved: bool) -> None:
-        self._reducer = reducer
-        self._velocities = momentum.velocities if momentum else []
-        self._sums = momentum.sums if momentum else []
-        self._is_saved = is_saved
-
-    def gradient_history(self) -> list[Tensor]:
-        return [*self._reducer.residuals(), *self._velocities, *self._sums]
-
-    def state_dict(self) -> dict[str, Any]:
-        if not self._is_saved:
-            return {}
-        state = self._reducer.state_dict()
-        # Like residuals, velocities must keep their sum when the number of workers changes.
-        state["residuals"] = {"reducer": state["residuals"], "velocities": self._velocities}
-        state["sums"] = self._sums
-        return state
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        if not self._is_saved:
-            return
-        residuals = state["residuals"]
-        self._reducer.load_state_dict({**state, "residuals": residuals["reducer"]})
-        for tensor, saved in zip(self._velocities + self._sums, residuals["velocities"] + state["sums"], strict=True):
-            tensor.copy_(saved)
-
-
-def model_and_optimizer_state(loop: TrainingLoop) -> dict[str, Any]:
-    """Return the part of a `SharedState` that every exchange of gradients has."""
-    return {"model": dict(loop.model.state_dict()), "optimizer": _optimizer_state_as_lists(loop.optimizer)}
-
-
-def load_model_and_optimizer(loop: TrainingLoop, state: dict[str, Any]) -> None:
-    """Restore the result of `model_and_optimizer_state`."""
-    loop.model.load_state_dict(state["model"])
-    _load_optimizer_state_from_lists(loop.optimizer, state["optimizer"])
-
-
-def _optimizer_state_as_lists(optimizer: Optimizer) -> dict[str, Any]:
-    """Return an optimizer's state without integer keys and tuples, which JSON lacks."""
-    saved = optimizer.state_dict()
-    groups = []
-    for group in saved["param_groups"]:
-        shared = {key: value for key, value in group.items() if key not in _KERNEL_OPTIONS}
-        groups.append({key: list(value) if isinstance(value, tuple) else value for key, value in shared.items()})
-    return {"state": {str(index): state for index, state in saved["state"].items()}, "param_groups": groups}
-
-
-def _load_optimizer_state_from_lists(optimizer: Optimizer, saved: dict[str, Any]) -> None:
-    groups = []
-    for own, group in zip(optimizer.param_groups, saved["param_groups"], strict=True):
-        options = {key: adapt_option(own.get(key), value) for key, value in group.items()}
-        options.update({key: own[key] for key in _KERNEL_OPTIONS if key in own})  # they decide where steps are counted
-        groups.append(options)
-    state = {int(index): values for index, values in saved["state"].items()}
-    optimizer.load_state_dict({"state": state, "param_groups": groups})
-    for loaded, group in zip(optimizer.param_groups, groups, strict=True):  # it has copied the tensors among them
-        loaded.update({key: value for key, value in group.items() if isinstance(value, Tensor)})

@@ -25,8 +25,8 @@ from geartrain.comm import host_memory
 from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.exchange.parts import ExchangeParts
-from geartrain.comm.gradients.ddp_hooks import load_model_and_optimizer, model_and_optimizer_state
 from geartrain.comm.gradients.look_ahead import LookAheadHooks, StepSettings
+from geartrain.comm.gradients.shared_state import load_model_and_optimizer, model_and_optimizer_state
 from geartrain.common.devices import is_single_threaded
 from geartrain.common.torch_compat.optimizer_steps import tensor_norms
 from geartrain.core.context import Context

@@ -32,10 +32,9 @@ from torch.optim import Optimizer
 from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.exchange.parts import ExchangeParts
-from geartrain.comm.exchange.reducer import Reducer, bucket_specs
-from geartrain.comm.gradients.ddp_hooks import ExchangeState, offloaded_layouts
+from geartrain.comm.exchange.reducer import bucket_specs
+from geartrain.comm.gradients.bucket_reducer import ExchangeState, create_reducer, plan_offloading
 from geartrain.comm.gradients.model_buffer import ModelBuffer
-from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import scale_tensors_in_place
 from geartrain.common.torch_compat.optimizer_steps import preserved_versions, step_without_hooks
@@ -141,19 +140,9 @@ class LookAheadHooks(StepHooks):
         self.is_blocking = False
         self.is_updating = False
 
-        self._layouts: Sequence[BucketLayout] = bucket_layouts(self.parameters, bucket_size)
-        bucket_numel = None
-        if may_offload:
-            bucket_numel = offload_bucket_numel(sum(layout.numel for layout in self._layouts))
-        if bucket_numel is None:
-            self._reducer = Reducer(parts, ctx, self._bucket_specs(), background=True)
-        else:
-            from geartrain.comm.exchange.offloaded_reducer import OffloadedReducer
-
-            self._layouts = offloaded_layouts(self._layouts, bucket_size, bucket_numel)
-            self._reducer = OffloadedReducer(
-                parts, ctx, self._bucket_specs(), bucket_numel=bucket_numel, values_on_host=True, background=True
-            )
+        layouts = bucket_layouts(self.parameters, bucket_size)
+        self._layouts, bucket_numel = plan_offloading(layouts, bucket_size, may_offload=may_offload)
+        self._reducer = create_reducer(parts, ctx, self._bucket_specs(), bucket_numel, background=True)
         self._exchange_state = ExchangeState(self._reducer, None, is_saved=not parts.is_lossless)
 
         self._is_large = bucket_numel is not None

@@ -231,12 +231,16 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             from geartrain.comm.gradients.elastic_look_ahead import ElasticLookAheadHooks
 
             return ElasticLookAheadHooks(parts, ctx, loop, bucket_size=self.bucket_size, may_offload=self.may_offload)
-        if self.looks_ahead and not is_alone:
+        if self.looks_ahead and not is_alone:  # Alone, a provisional step is the real one.
             from geartrain.comm.gradients.look_ahead import LookAheadHooks
 
             return LookAheadHooks(parts, ctx, loop, bucket_size=self.bucket_size, may_offload=self.may_offload)
-        has_plain_delay = bool(self.delay) and not self.looks_ahead  # Alone, a provisional step is the real one.
-        if is_alone and sparse_rows is None and not has_plain_delay:
+        may_offload = self.may_offload and not is_alone
+        if self.delay and not self.looks_ahead:
+            from geartrain.comm.gradients.delay import DelayHooks
+
+            return DelayHooks(parts, ctx, loop, bucket_size=self.bucket_size, may_offload=may_offload)
+        if is_alone and sparse_rows is None:
             if not isinstance(loop, TaskLoop):
                 return NoOpHooks()
             # A task keeps its buckets, so that its step time is that of several workers minus communication.
@@ -249,8 +253,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             bucket_size=self.bucket_size,
             overlap=self.overlap,
             momentum_correction=momentum_correction,
-            delay=has_plain_delay,
-            may_offload=self.may_offload and not is_alone,
+            may_offload=may_offload,
             sparse_rows=sparse_rows,
         )
 

@@ -113,7 +113,7 @@ def test_state_for_a_worker_that_rejoins_is_dense_and_complete():
         batches = make_task(table, sgd).batches(ctx.rank, 2, 8, 0)
         workers[0].step(batches)
         shared = workers[0].step_hooks.shared_state_dict()
-        assert not any(value.is_sparse for value in shared["optimizer"]["state"]["0"].values())
+        assert not any(value.is_sparse for value in shared["optimizer"]["state"][0].values())
         workers[1].step_hooks.load_shared_state_dict(shared)
         momenta = [worker.optimizer_step.optimizer.state[worker.model.weight]["momentum_buffer"] for worker in workers]
         assert momenta[0].values().any() and torch.equal(momenta[0].to_dense(), momenta[1].to_dense())
