@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 from filelock import FileLock
 
 from geartrain.common.errors import TaskError
+from geartrain.common.user_folders import cache_folder
 
 _TIMEOUT_SECONDS = 20
 
@@ -27,7 +27,7 @@ def download(url: str, checksum: str, *, debian_package: str | None = None) -> P
     """
     import pooch
 
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "geartrain" / "data"
+    folder = cache_folder() / "data"
     name = url.rpartition("/")[2]
     downloader = pooch.HTTPDownloader(timeout=_TIMEOUT_SECONDS)
     try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ from filelock import FileLock
 from pydantic import BaseModel, ValidationError
 
 from geartrain.common.output_files import make_folder, write_files_into_folder
+from geartrain.common.user_folders import cache_folder
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.trace.run_files import pretty_json
 from geartrain.papers.shared.fingerprint import changed_values
@@ -24,8 +24,7 @@ class _SavedRun(BaseModel):
 
 def saved_runs_folder() -> Path:
     """Return the folder of the saved runs, which all versions of the code share."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return cache / "geartrain" / "papers"
+    return cache_folder() / "papers"
 
 
 def load_or_train(
