@@ -16,13 +16,10 @@ from geartrain.common.logs import log_to_stderr
 
 
 class Command(TyperCommand):
-    """A command with `--verbose`, with `--ranks` for `--workers`, and with help that groups its options by topic."""
+    """A command with `--verbose`, and with help that groups its options by topic."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
-        for param in self.params:
-            if param.opts == ["--workers"]:
-                param.opts.append("--ranks")
         self.params.append(_verbose_option())
 
     def invoke(self, ctx: Any) -> Any:

@@ -135,14 +135,6 @@ def check_command_line_args(command: Any, name: str | None, parent: Any, args: l
             raise ConfigurationError(
                 f"{_cli_parameter_name(command, parameter)} is empty: is a shell variable not set?"
             )
-    _reject_workers_with_ranks(args)
-
-
-def _reject_workers_with_ranks(args: list[str]) -> None:
-    """Raise if both spellings are given. The parser would silently take the last."""
-    flags = {arg.partition("=")[0] for arg in args}
-    if "--workers" in flags and "--ranks" in flags:
-        raise ConfigurationError("--ranks is another name for --workers; give only one of them")
 
 
 def _cli_parameter_name(command: Any, name: str) -> str:

@@ -11,7 +11,6 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, TypeVar
 
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import track_input_files
 from geartrain.common.options import Option, on_command_line
@@ -76,7 +75,6 @@ MAX_NUM_SEEDS = 100
 DEFAULT_WORKER_COUNTS = (2, 4)
 
 
-@accepts_ranks
 def compare(
     *,
     task: TaskLike | None = None,

@@ -20,7 +20,6 @@ from geartrain.attach.pool_script import (
 from geartrain.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
 from geartrain.checkpoint.files import list_checkpoints
 from geartrain.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_not_user_files, output_folder
@@ -67,7 +66,6 @@ from geartrain.trainer.run.run import BaseRun, RunT, unchecked_copy
 from geartrain.trainer.run.startup import Startup
 
 
-@accepts_ranks
 @takes_fields_of(TrainConfig)
 def train(config: TrainConfig) -> RunResult:
     """Train a task with one strategy and return the trained model.

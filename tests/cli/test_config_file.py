@@ -94,7 +94,7 @@ def test_file_of_the_user_is_not_replaced(tmp_path):
     ("text", "args", "expected"),
     [
         ("evaluate = true", ["--no-evaluate"], []),
-        ("workers = 2", ["--ranks", "4"], []),
+        ("workers = 2", ["--workers", "4"], []),
         ("overwrite = true\nout = 'a'", ["--resume"], ["--out=a"]),
         ("resume = true\nout = 'a'", ["--resume", "b"], []),
         ("task = ['a', {name = 'b', x = ['q', 'v'], y = true}]", [], ["--task=a", "--task=b:x=q+v,y=true"]),

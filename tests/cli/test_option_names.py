@@ -8,7 +8,6 @@ from typer.main import get_command
 
 import geartrain as gt
 from geartrain.cli.app import app
-from geartrain.common.errors import ConfigurationError
 from geartrain.strategies import from_table, parse
 
 COMMANDS = get_command(app).commands
@@ -69,16 +68,6 @@ def test_training_functions_document_their_arguments_and_refuse_others(name):
     assert re.findall(r"^    (\w+):", arguments, flags=re.MULTILINE) == list(inspect.signature(function).parameters)
     with pytest.raises(TypeError, match=rf"^{name}\(\).*'step'"):
         function("digits", step=1)
-
-
-def test_every_public_function_with_workers_accepts_ranks():
-    functions = [getattr(gt, name) for name in gt.__all__ if name.islower()]
-    with_workers = [item for item in (*functions, gt.Run) if "workers" in inspect.signature(item).parameters]
-    assert gt.train in with_workers
-    for function in with_workers:
-        with pytest.raises(ConfigurationError, match="another name"):
-            function(workers=2, ranks=2)
-    assert gt.Run(task="digits", ranks=3).workers == 3
 
 
 def test_run_uses_the_names_of_compare():

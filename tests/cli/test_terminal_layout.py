@@ -20,7 +20,7 @@ STRATEGIES = "--strategies ddp,parameter_server:servers=2,chunk_size=64KiB,overl
 FIRST_LINES = {
     f"compare {DIGITS} {STRATEGIES} --workers 2 --steps 2 --jobs 1": "2 workers are no faster",
     f"compare {DIGITS} --strategies ddp --workers 2 --steps 2 --seeds 0,1 --jobs 1": ".*no faster.*\nddp takes",
-    "compare --workload alexnet --cluster ethernet-1g --strategies single --ranks 1 --batch 99999 --steps 1 --jobs 1": (
+    "compare --workload alexnet --cluster ethernet-1g --strategies single --workers 1 --batch 99999 --steps 1 --jobs 1": (
         "1 of 1 run would not fit in memory"
     ),
     f"predict {DIGITS} --workers 2": "Fits in .* A step takes",
@@ -73,7 +73,8 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
     ("command", "advice"),
     [
         ("train --nproc_per_node 2", "--workers N"),
-        ("train --rank 2", "--ranks"),
+        ("train --worker 2", "--workers"),
+        ("train --ranks 2", "No such option"),
         ("compare --task mine.py", "mine.py:NAME"),
         ("compare --task digits --seeds 0", "--seeds 0,"),
         ("compare --task digits --strategies DILOCO", "did you mean 'diloco'"),
@@ -95,7 +96,6 @@ def test_help_lists_each_command_and_option_once(capsys):
     for name, command in COMMANDS.items():
         options = run_within_80_columns(capsys, name, "--help").partition("Examples:")[0]
         flags = [flag for param in command.params for flag in param.opts if flag.startswith("--")]
-        flags = [flag for flag in flags if flag != "--ranks"]  # shown after --workers
         assert sorted(re.findall(r"^  (?:-\w, )?(--[\w-]+)", options, re.MULTILINE)) == sorted([*flags, "--help"])
 
 

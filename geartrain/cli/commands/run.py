@@ -30,7 +30,7 @@ HELP_EPILOG = (
 
 _TRAIN = ["geartrain", "train"]
 
-_LOCAL_TRAIN_FLAGS = ("--out", "--resume", "--workers", "--ranks", "--device", "--micro-batch", "--log-to")
+_LOCAL_TRAIN_FLAGS = ("--out", "--resume", "--workers", "--device", "--micro-batch", "--log-to")
 """The flags of `train` that concern only the machine on which they are given."""
 
 

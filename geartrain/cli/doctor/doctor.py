@@ -20,7 +20,6 @@ from geartrain.cli.doctor.connectivity import (
 )
 from geartrain.cli.doctor.machine_info import MachineInfo, inspect_machine, requested_interface
 from geartrain.cli.doctor.report import DoctorReport
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.runtime.launch.child_processes import temporary_environ
@@ -35,7 +34,6 @@ _STORE_KEY_PREFIX = "geartrain/cli/doctor"
 _NUM_CLOCK_OFFSET_SAMPLES = 5  # heuristic
 
 
-@accepts_ranks
 def doctor(
     *,
     cluster_out: str | Path | None = None,

@@ -31,7 +31,6 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.cli.doctor.node_checks import NodeCheck, Outcome, check_codecs, check_device, check_link, run_check
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, GeartrainError, PreemptedError
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
@@ -225,7 +224,6 @@ class SelfTestReport(Result):
         return render_result_page("Self-test of training", self.display_items())
 
 
-@accepts_ranks
 def self_test(
     *, workers: int | None = None, device: str | None = None, join: str | Path | None = None, out: str | Path = "."
 ) -> SelfTestReport:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
@@ -31,7 +30,6 @@ from geartrain.trainer.run.arguments import (
 _NUM_REFERENCE_MODEL_COPIES = 2
 
 
-@accepts_ranks
 def check_strategies(
     task: TaskLike = "digits",
     *,

@@ -11,7 +11,6 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.input_files import track_input_files
 from geartrain.common.number_format import format_metric
@@ -75,7 +74,6 @@ _CONFIRMATION_STEPS_FACTOR = 3
 """A finalist's step limit, in multiples of the steps that the race expects of the slowest learner among them."""
 
 
-@accepts_ranks
 def search(
     *,
     task: TaskLike,

@@ -12,7 +12,6 @@ from typing import Any
 
 from geartrain.checkpoint.disks import shared_storage_error
 from geartrain.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, PreemptedError
 from geartrain.common.number_format import format_metrics
 from geartrain.common.options import Option
@@ -106,7 +105,6 @@ class TrainManyResult:
         return wrap_text("\n".join(lines))
 
 
-@accepts_ranks
 @takes_fields_of(TrainManyConfig)
 def train_many(config: TrainManyConfig) -> TrainManyResult:
     """Train several models, such as the trials of a hyperparameter search, on shared devices.

@@ -10,7 +10,6 @@ from itertools import product
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
@@ -50,7 +49,6 @@ class BatchSizeSearch(Protocol):
         """Return the global batch size with the highest throughput."""
 
 
-@accepts_ranks
 @takes_fields_of(PredictOptions)
 def predict(job: PredictOptions) -> Predictions:
     """Predict and explain a step for each cluster, bandwidth, worker count and strategy, without training.

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from itertools import product
 from typing import TYPE_CHECKING, get_args
 
-from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.core.framework import FrameworkSpec
@@ -75,7 +74,6 @@ class Run(BaseRun):
     compute: str | ComputeModel | None
     framework: FrameworkSpec | None
 
-    @accepts_ranks
     def __init__(
         self,
         *,
