@@ -38,7 +38,7 @@ from torch.distributed.tensor import DTensor
 
 from geartrain.checkpoint.dcp_metadata import DCP_METADATA_FILE, check_checkpoint_complete, read_dcp_metadata
 from geartrain.checkpoint.dcp_storage import FolderReader, FolderWriter
-from geartrain.checkpoint.files import STAGING_DIR, file_checksum, folder_checksums, rank_folder
+from geartrain.checkpoint.files import STAGING_DIR, folder_checksums, rank_folder
 from geartrain.checkpoint.serialization import (
     STATE_FILE,
     TENSOR_FILE,
@@ -51,6 +51,7 @@ from geartrain.checkpoint.serialization import (
 )
 from geartrain.checkpoint.staging import stage_state
 from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.input_files import file_checksum
 from geartrain.common.output_files import wrap_write_errors
 from geartrain.common.storage import is_remote, remove_tree
 from geartrain.core.model.checksum import tensor_checksum

@@ -13,7 +13,6 @@ damaged one that has lost its `checkpoint.json`.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import warnings
 from collections import Counter
@@ -27,7 +26,7 @@ from typing import Annotated, Any
 from pydantic import Field, NonNegativeFloat, NonNegativeInt, PositiveFloat
 
 from geartrain.common.errors import ConfigurationError, OutputError
-from geartrain.common.input_files import validate_data
+from geartrain.common.input_files import file_checksum, validate_data
 from geartrain.common.output_files import check_no_symlinks, write_files_atomically
 from geartrain.common.storage import (
     exists,
@@ -227,17 +226,6 @@ def latest_checkpoint(folder: Path) -> Path | None:
     for problem in problems:
         warnings.warn(f"{problem}; {consequence}", stacklevel=2)
     return checkpoint
-
-
-def file_checksum(path: Path) -> str:
-    """Return a file's SHA-256 digest, or "" if it is unreadable or not a regular file (which may be endless)."""
-    try:
-        if not is_remote(path) and not path.is_file():
-            return ""
-        with wrap_read_errors(path), path.open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest()
-    except (OSError, ValueError):  # ValueError: a name with a zero byte in it
-        return ""
 
 
 def folder_checksums(folder: Path, relative_to: Path) -> dict[str, str]:

@@ -27,7 +27,6 @@ from geartrain.checkpoint.files import (
     begin_checkpoint,
     checkpoint_path,
     commit_checkpoint,
-    file_checksum,
     folder_checksums,
     log_segment_path,
     rank_folder,
@@ -36,6 +35,7 @@ from geartrain.checkpoint.files import (
 from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.serialization import STATE_FILE, TENSOR_FILE, write_state
 from geartrain.common.errors import OutputError
+from geartrain.common.input_files import file_checksum
 from geartrain.common.output_files import check_claim, claim_folder, wrap_write_errors
 from geartrain.common.storage import is_remote, remove_tree, write_file
 from geartrain.common.written_files import record_files

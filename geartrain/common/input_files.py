@@ -24,12 +24,14 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
-from geartrain.common.storage import wrap_read_errors
+from geartrain.common.storage import is_remote, wrap_read_errors
 
 _T = TypeVar("_T")
 
 MAX_FILE_BYTES = 2**22
 """Size limit for configuration files, large enough for a cluster file with all links between 400 nodes."""
+
+_RECORDED_DIGITS = 32  # Checkpoints hold checksums of this length, so it must not change.
 
 _tracked_files: ContextVar[dict[str, str] | None] = ContextVar("noted", default=None)
 
@@ -52,7 +54,7 @@ def record_input_file(path: str | Path) -> None:
     """Record the content hash of a file that a run depends on, such as user code, to detect later changes."""
     files = _tracked_files.get()
     if files is not None:
-        files[str(path)] = file_content_hash(Path(path))
+        files[str(path)] = file_checksum(Path(path))[:_RECORDED_DIGITS]
 
 
 def changed_files(saved: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
@@ -66,11 +68,17 @@ def changed_files(saved: Mapping[str, str], current: Mapping[str, str]) -> list[
     return [path for path, checksum in saved.items() if (Path(path).name, checksum) not in present]
 
 
-def file_content_hash(path: Path) -> str:
-    """Return a hash of the file's content, or "" if it cannot be read."""
+def hash_file(path: Path) -> str:
+    """Return a file's SHA-256 digest in hexadecimal. Raises `OSError` if it cannot be read."""
+    with wrap_read_errors(path), path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def file_checksum(path: Path) -> str:
+    """Return the result of `hash_file`, or "" if the file is unreadable or not regular, and so may be endless."""
     try:
-        return hashlib.sha256(path.read_bytes()).hexdigest()[:32]
-    except OSError:
+        return hash_file(path) if is_remote(path) or path.is_file() else ""
+    except (OSError, ValueError):  # ValueError: a name with a zero byte in it
         return ""
 
 

@@ -15,11 +15,11 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain.attach.job import PROGRESS_KEY
-from geartrain.checkpoint.files import Checksums, file_checksum, folder_checksums
+from geartrain.checkpoint.files import Checksums, folder_checksums
 from geartrain.checkpoint.resharding import LazyWorkerStates
 from geartrain.checkpoint.serialization import read_state, report_invalid_state, write_state
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.common.input_files import validate_data
+from geartrain.common.input_files import file_checksum, validate_data
 from geartrain.common.output_files import check_no_symlinks, wrap_write_errors, write_files_atomically
 from geartrain.common.written_files import record_folder, remove_written_files
 from geartrain.core.context import Context

@@ -7,7 +7,6 @@ order, and baselines.json.
 from __future__ import annotations
 
 import gzip
-import hashlib
 import io
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,7 +18,7 @@ from typing import Annotated, Any, Literal, cast
 from pydantic import BaseModel, Field
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.input_files import read_bytes, validate_json
+from geartrain.common.input_files import file_checksum, read_bytes, validate_json
 from geartrain.common.resource_limits import MAX_SEED
 from geartrain.common.storage import wrap_read_errors
 from geartrain.core.results.run_result import Baseline, RunResult, RunSetup
@@ -216,7 +215,7 @@ def _damaged_logs(run: RunResult) -> Iterator[str]:
                 list(_parse_steps(path))
             else:
                 _parse_trace(path)
-            if hashlib.sha256(_read_file(path)).hexdigest() != checksum:
+            if file_checksum(path) != checksum:
                 raise TaskError("it does not match its checksum")
         except TaskError as error:
             yield f"{str(path)!r} is damaged, cut off or gone: {error}"

@@ -7,7 +7,6 @@ import pytest
 
 from geartrain.checkpoint import files
 from geartrain.checkpoint.files import (
-    file_checksum,
     find_last_valid_checkpoint,
     merge_earlier_logs,
     read_saved_logs,
@@ -15,6 +14,7 @@ from geartrain.checkpoint.files import (
     remove_checkpoints_after,
 )
 from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.input_files import file_checksum
 from geartrain.common.storage import list_files, write_file
 from geartrain.core.trace.rank_log import RankLog, RunRecord
 from tests.checkpoint.parts import StubStrategy, make_checkpoint, make_logs, make_metadata, saved_steps, sha256

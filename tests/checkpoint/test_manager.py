@@ -18,7 +18,6 @@ import geartrain as gt
 from geartrain.checkpoint.dcp import read_model_state
 from geartrain.checkpoint.files import (
     checkpoint_path,
-    file_checksum,
     latest_checkpoint,
     list_checkpoints,
     merge_earlier_logs,
@@ -29,6 +28,7 @@ from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.serialization import RebuiltTensor, read_state, write_state
 from geartrain.checkpoint.writer import CheckpointWriter
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, OutputError, TaskError
+from geartrain.common.input_files import file_checksum
 from geartrain.common.output_files import lock_folder
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.optim.hyperparameters import report_applied_change

@@ -20,7 +20,7 @@ STRATEGIES = "--strategies ddp,parameter_server:servers=2,chunk_size=64KiB,overl
 FIRST_LINES = {
     f"compare {DIGITS} {STRATEGIES} --workers 2 --steps 2 --jobs 1": "2 workers are no faster",
     f"compare {DIGITS} --strategies ddp --workers 2 --steps 2 --seeds 0,1 --jobs 1": ".*no faster.*\nddp takes",
-    "compare --workload alexnet --cluster ethernet-1g --strategies single --workers 1 --batch 99999 --steps 1 --jobs 1": (
+    "compare --workload alexnet --cluster ethernet-1g --strategies single --workers 1 --batch 99999 --steps 1": (
         "1 of 1 run would not fit in memory"
     ),
     f"predict {DIGITS} --workers 2": "Fits in .* A step takes",

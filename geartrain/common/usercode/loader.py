@@ -12,7 +12,7 @@ from types import FunctionType, ModuleType
 from typing import Any, TypeVar
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.input_files import file_content_hash, record_input_file
+from geartrain.common.input_files import file_checksum, record_input_file
 from geartrain.common.usercode.exit_guard import intercept_os_exit
 from geartrain.common.usercode.stack_frames import is_user_file, user_traceback
 from geartrain.common.usercode.trust_policy import check_code_trusted
@@ -74,7 +74,7 @@ def import_user_file(path: Path, name: str, description: str, error: type[Config
     add_import_folder(resolved_path.parent)
     try:
         with intercept_os_exit():
-            module, imported_files = _load_module(resolved_path, file_content_hash(resolved_path))
+            module, imported_files = _load_module(resolved_path, file_checksum(resolved_path))
     except SystemExit as exit_error:
         raise error(
             f"{str(path)!r} cannot be imported: it exits with status {exit_error.code or 0}; "

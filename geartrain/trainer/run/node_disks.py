@@ -24,7 +24,6 @@ from geartrain.checkpoint.files import (
     CheckpointMetadata,
     Checksums,
     checkpoint_path,
-    file_checksum,
     find_last_valid_checkpoint,
     read_checkpoint_metadata,
     remove_checkpoints_after,
@@ -32,7 +31,7 @@ from geartrain.checkpoint.files import (
 from geartrain.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
 from geartrain.checkpoint.retention import Retention
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.common.input_files import validate_data
+from geartrain.common.input_files import file_checksum, validate_data
 from geartrain.common.options import Option
 from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
 from geartrain.common.storage import is_remote

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from geartrain.checkpoint.files import file_checksum
 from geartrain.checkpoint.final_model import load_final_weights, read_final_weights, save_model
 from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.input_files import file_checksum
 from geartrain.core.task.definition import Task
 
 _MAX_BUFFER_BYTES = 2**26  # larger weights stay on disk until they are used; chosen
