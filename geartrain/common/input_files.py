@@ -114,9 +114,9 @@ def read_bytes(
 def read_text(
     path: str | Path, description: str, error: type[ConfigurationError], max_bytes: int = MAX_FILE_BYTES
 ) -> str:
-    """Read a UTF-8 text file. See `read_bytes` for arguments and errors."""
+    """Read a UTF-8 text file, with or without a byte-order mark. See `read_bytes` for arguments and errors."""
     try:
-        return read_bytes(path, description, error, max_bytes).decode("utf-8")
+        return read_bytes(path, description, error, max_bytes).decode("utf-8-sig")
     except UnicodeDecodeError as problem:
         raise error(
             f"{description} {str(path)!r} is not UTF-8 text: {problem.reason} at byte {problem.start}"

@@ -126,7 +126,7 @@ class Invite:
         if INVITE_PREFIX in text and not os.path.exists(os.path.expanduser(text)):
             return cls.parse(text)
         try:
-            with Path(text).expanduser().open(encoding="utf-8", errors="replace") as file:
+            with Path(text).expanduser().open(encoding="utf-8-sig", errors="replace") as file:
                 line = file.read(_MAX_INVITE_BYTES)
         except OSError as error:
             path = redact_invites(text)  # it may be an invite that has lost its beginning

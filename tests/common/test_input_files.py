@@ -1,5 +1,6 @@
 """Tests that every file reading problem raises the caller's error class and names the file."""
 
+import codecs
 import os
 
 import pytest
@@ -52,3 +53,16 @@ def test_input_files_are_fingerprinted_by_content(tmp_path):
     assert found[0] == found[2] != found[1]
     record_input_file(path)  # not recorded outside the block
     assert len(files) == 1
+
+
+@pytest.mark.parametrize(("read", "text"), [(read_toml, 'name = "büro"\r\n'), (read_json, '{"name": "büro"}')])
+def test_byte_order_mark_is_ignored(read, text, tmp_path):
+    (tmp_path / "a").write_bytes(codecs.BOM_UTF8 + text.encode())
+    assert read(tmp_path / "a", "cluster file", ClusterError) == {"name": "büro"}
+
+
+def test_recorded_checksum_is_the_one_that_checkpoints_hold(tmp_path):
+    (tmp_path / "a.py").write_text("abc")
+    with track_input_files() as files:
+        record_input_file(tmp_path / "a.py")
+    assert list(files.values()) == ["ba7816bf8f01cfea414140de5dae2223"]  # the first half of FIPS 180's example

@@ -35,7 +35,7 @@ class _Row:
 
 def parse_availability(text: str, location: str, cluster: Cluster) -> list[InjectedFault]:
     """Return the events that the CSV `text` describes. Raises a `ClusterError` that names the first invalid row."""
-    reader = csv.reader(text.removeprefix("\ufeff").splitlines())
+    reader = csv.reader(text.splitlines())
     rows_by_node: dict[int, list[_Row]] = {}
     try:
         header = [name.strip() for name in next(reader, [])]

@@ -77,7 +77,7 @@ def read_records(file: Path) -> Iterator[dict[str, Any]]:
         elif file_format == "parquet":
             rows = IterableDataset.from_parquet(path)
         else:
-            rows = IterableDataset.from_text(path, sample_by="document")
+            rows = IterableDataset.from_text(path, sample_by="document", encoding="utf-8-sig")
         for row in rows:
             yield _without_nulls(row)
     except Exception as error:  # the parsers of Arrow and Python each raise their own types

@@ -37,7 +37,7 @@ def test_library_that_needs_torchscript_is_not_the_users_fault(tmp_path, monkeyp
 
 @pytest.mark.extended
 def test_edge_list_from_file_and_pairs(tmp_path):
-    (tmp_path / "edges").write_text("# source, target\n0,1\n\n2\t1\n1 0\n")
+    (tmp_path / "edges").write_text("# source, target\n0,1\n\n2\t1\n1 0\n", encoding="utf-8-sig")
     graph = gt.GraphTask.from_edge_list(tmp_path / "edges", **NODE_ARRAYS).graph_source.load()
     assert graph.edge_index.T.tolist() == [[0, 1], [1, 0], [1, 2], [2, 1]]
     graph = gt.GraphTask.from_edge_list([(0, 1), (2, 3)], directed=True, **NODE_ARRAYS).graph_source.load()

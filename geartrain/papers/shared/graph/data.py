@@ -268,7 +268,7 @@ def add_reverse_edges(edge_index: Tensor, weights: Tensor | None) -> tuple[Tenso
 
 def _read_edge_file(path: Path) -> Any:
     try:
-        with path.open(encoding="utf-8") as file, warnings.catch_warnings():
+        with path.open(encoding="utf-8-sig") as file, warnings.catch_warnings():
             warnings.filterwarnings("error", message=".*input contained no data")
             pairs = np.loadtxt((line.replace(",", " ") for line in file), ndmin=2)
     except (OSError, ValueError, UserWarning) as error:

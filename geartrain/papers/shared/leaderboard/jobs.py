@@ -40,7 +40,7 @@ class NamedNetwork:
     def definition(self) -> str:
         """The content of the cluster's file, or the name of its preset."""
         if self.is_file:
-            return Path(self.cluster).read_text(encoding="utf-8")
+            return Path(self.cluster).read_text(encoding="utf-8-sig")
         return self.source
 
 
