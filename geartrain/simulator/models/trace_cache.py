@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -23,6 +22,7 @@ from pydantic import TypeAdapter
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.input_files import read_text
 from geartrain.common.output_files import write_files_atomically
+from geartrain.common.user_folders import cache_folder
 from geartrain.simulator.workload.spec import Kernel, Workload
 
 logger = logging.getLogger(__name__)
@@ -63,8 +63,7 @@ def cached_workload(text: str, trace: Callable[[], Workload], min_seconds: float
 
 
 def _cache_dir() -> Path:
-    cache_home = os.environ.get("XDG_CACHE_HOME")
-    return (Path(cache_home) if cache_home else Path.home() / ".cache") / "geartrain" / "traces"
+    return cache_folder() / "traces"
 
 
 def _digest(*texts: str) -> str:
