@@ -49,15 +49,15 @@ nav:
       - start/train.md
       - start/chat.md
   - Train:
+      - train/elastic.md
       - train/own-loop.md
       - trainers/transformers.md
       - trainers/lightning.md
-      - train/tasks.md
       - train/auto.md
-      - train/clusters.md
-      - train/elastic.md
-      - train/operations.md
       - train/sharing-work.md
+      - train/operations.md
+      - train/tasks.md
+      - train/clusters.md
       - train/large-models.md
       - train/model-parallelism.md
       - train/item-encoders.md
@@ -75,9 +75,6 @@ nav:
   - Predict:
       - job/predict.md
       - job/out-of-memory.md
-      - trainers/axolotl.md
-      - trainers/deepspeed.md
-      - trainers/torchtitan.md
   - How it works:
       - explanation/architecture.md
       - explanation/simulator.md

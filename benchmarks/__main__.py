@@ -65,8 +65,9 @@ def run_benchmark(benchmark: Benchmark, quick: bool, input_path: Path | None) ->
         format_markdown(outputs)  # raises if a row does not match its header
         return
     for path in publish(benchmark.name, outputs):
-        reminder = "; check the text around the table" if path.suffix == ".md" else ""
-        print(f"wrote {path.relative_to(ROOT)}{reminder}")
+        print(f"wrote {path.relative_to(ROOT)}")
+        if path.suffix == ".md":
+            print("check the text around the table, and run `GEARTRAIN_REWRITE_DOCS=1 pytest tests/test_docs.py`")
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -64,8 +64,9 @@ def format_markdown(outputs: Sequence[Output]) -> str:
 
 
 def list_pages(root: Path = ROOT) -> list[Path]:
-    """Return the Markdown files that may contain regions."""
-    return [root / "benchmarks/RESULTS.md", *sorted((root / "docs").rglob("*.md"))]
+    """Return the Markdown files that may contain regions. A paper's page is generated from its README."""
+    docs = [path for path in sorted((root / "docs").rglob("*.md")) if path.parent.name != "papers"]
+    return [root / "benchmarks/RESULTS.md", *docs, *sorted((root / "geartrain/papers").glob("*/README.md"))]
 
 
 def publish(name: str, outputs: Sequence[Output], root: Path = ROOT) -> list[Path]:

@@ -1,7 +1,6 @@
 """Rules for training a pretrained item encoder, at equal CPU time, judged by the recall on unseen items.
 
-It decides whether `cached_gear` should train the cached rows, and regress the encoder onto them. The criterion was
-fixed before the run: at the longer budget, that rule must beat every other one, with a 95 % interval above zero.
+`cached_gear` should adopt another rule if that beats all others at the longer budget, with a 95 % interval above zero.
 
 All rules run in the same plain loop, on one core, with BERT-tiny and the data of `packages-recommend`. A further tenth
 of the items is held out to choose the encoder's learning rate. Finished trainings are saved in build/; delete that

@@ -51,12 +51,13 @@ class Setting:
 
 
 ONE_NODE = Setting("single", 1)
-TARGETS = {
-    Setting(LOOK_AHEAD, 4): 1.06,
-    Setting(BLOCKING, 4, has_own_data=True): 1.06,
-    Setting(LOOK_AHEAD, 2): 1.06,
-    Setting(LOOK_AHEAD, 16): 1.15,
-}
+# The step factor should be at most 1.06 on up to four nodes, and 1.15 on sixteen.
+SETTINGS = (
+    Setting(LOOK_AHEAD, 4),
+    Setting(BLOCKING, 4, has_own_data=True),
+    Setting(LOOK_AHEAD, 2),
+    Setting(LOOK_AHEAD, 16),
+)
 
 
 def train(name: str, setting: Setting, lr: float, steps: int, seed: int) -> float:
@@ -178,9 +179,9 @@ def steps_to_final_loss(quick: bool) -> Outputs:
     for name, job in JOBS.items():
         yield name, job.steps, job.batch, f"{tuned_lr(name):g}", *(f"{loss:.4f}" for loss in shortened_losses(name))
 
-    factors: dict[Setting, dict[str, float]] = {setting: {} for setting in TARGETS}
+    factors: dict[Setting, dict[str, float]] = {setting: {} for setting in SETTINGS}
     yield Header("four bits", "job", "step factor", "95 % interval", "exact loss", "excess loss of each seed")
-    for setting in TARGETS:
+    for setting in SETTINGS:
         for name in JOBS:
             losses = shortened_losses(name)
             excess = excess_losses(name, setting)
@@ -194,7 +195,7 @@ def steps_to_final_loss(quick: bool) -> Outputs:
                 " ".join(f"{value:+.4f}" for value in excess),
             )
 
-    yield Header("four bits", "worst job", "its step factor", "target")
-    for setting, target in TARGETS.items():
+    yield Header("four bits", "worst job", "its step factor")
+    for setting in SETTINGS:
         worst = max(factors[setting], key=factors[setting].__getitem__)
-        yield describe(setting), worst, format_factor(factors[setting][worst]), target
+        yield describe(setting), worst, format_factor(factors[setting][worst])

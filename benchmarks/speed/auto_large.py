@@ -37,7 +37,7 @@ LLAMA_8B = {
 
 
 def throughput(quick: bool) -> Outputs:
-    yield Header("job", "measure", "predicted", "target", "choice")
+    yield Header("job", "measure", "predicted", "choice")
     name = "Llama 3 8B with LoRA, three 12 GB cards at 1 Gbit/s"
     (auto,) = gt.predict(**LLAMA_8B, strategies="auto", steps=STEPS)
-    yield name, "tokens/s of `auto`", f"{LLAMA_8B['seq_len'] * auto.throughput:,.0f}", 800, f"`{auto.choice.strategy}`"
+    yield name, "tokens/s of `auto`", f"{LLAMA_8B['seq_len'] * auto.throughput:,.0f}", f"`{auto.choice.strategy}`"

@@ -1,6 +1,7 @@
 """Measure how long a checkpoint holds up `gt.train`, in the background and blocking, on two CPU processes.
 
 A stall lasts from the task's `after_step` to its next forward pass, on the slower worker.
+In the background, it should be at most a third as long.
 """
 
 from __future__ import annotations
@@ -86,9 +87,7 @@ def time_intervals(
 
 def stalls(quick: bool) -> Outputs:
     width, every, count = (16, 2, 1) if quick else (1024, 10, 3)
-    yield Header(
-        "strategy", "step", "blocking stall", "background stall", "ratio (target: 0.33)", "time lost in the background"
-    )
+    yield Header("strategy", "step", "blocking stall", "background stall", "ratio", "time lost in the background")
     for strategy in ("ddp",) if quick else ("ddp", "fsdp"):
         with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
             blocking_stall, blocking = time_intervals(strategy, width, every, count, background=False)

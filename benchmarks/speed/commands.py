@@ -1,4 +1,7 @@
-"""CPU time of the everyday commands, including Python's startup and any tracing."""
+"""CPU time of the everyday commands, including Python's startup and any tracing.
+
+Listing should take at most a quarter of the time to import PyTorch, and a prediction half.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,10 @@ from statistics import median
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
 
-MAX_RATIO_BY_COMMAND = {
-    "list strategies": 0.25,
-    "predict --workload llama3-8b --gpu h100 --workers 8 --batch 8 --strategies fsdp:activation_checkpoint=full": 0.5,
-}
-"""Targets, in multiples of the CPU time of importing PyTorch."""
-
+COMMANDS = (
+    "list strategies",
+    "predict --workload llama3-8b --gpu h100 --workers 8 --batch 8 --strategies fsdp:activation_checkpoint=full",
+)
 REPEATS = 3
 
 
@@ -31,11 +32,10 @@ def cpu_seconds(*arguments: str) -> float:
 
 
 def command_times(quick: bool) -> Outputs:
-    yield Header("command, with an empty cache", "CPU seconds", "times `import torch`", "target")
-    targets = dict(list(MAX_RATIO_BY_COMMAND.items())[:1]) if quick else MAX_RATIO_BY_COMMAND
+    yield Header("command, with an empty cache", "CPU seconds", "times `import torch`")
     repeats = 1 if quick else REPEATS
     reference = median(cpu_seconds("-c", "import torch") for _ in range(repeats))
-    yield '`python -c "import torch"`', f"{reference:.2f}", "1", ""
-    for command, target in targets.items():
+    yield '`python -c "import torch"`', f"{reference:.2f}", "1"
+    for command in COMMANDS[:1] if quick else COMMANDS:
         seconds = median(cpu_seconds("-m", "geartrain", *command.split()) for _ in range(repeats))
-        yield f"`geartrain {command}`", f"{seconds:.2f}", f"{seconds / reference:.2f}", target
+        yield f"`geartrain {command}`", f"{seconds:.2f}", f"{seconds / reference:.2f}"

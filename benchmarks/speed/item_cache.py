@@ -1,4 +1,7 @@
-"""The memory that `cached_gear` needs for a catalog of a million items, on real processes."""
+"""The memory that `cached_gear` needs for a catalog of a million items, on real processes.
+
+It should stay within 2.5 times the size of all encodings.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,7 @@ def memory(quick: bool) -> Outputs:
     """Yield the head worker's peak resident memory, less that of a run with 100 items."""
     steps = 5 if quick else STEPS
     baselines = {saves: peak_bytes("cached_gear", 100, steps, saves=saves) for saves in (False, True)}
-    yield Header("strategy", "checkpoint", "peak memory", "relative to all encodings (target: 2.5)")
+    yield Header("strategy", "checkpoint", "peak memory", "relative to all encodings")
     for strategy, saves in (("cached_gear", False), ("cached_gear", True), (f"cached_gear:ttl={2 * STEPS}", False)):
         nbytes = peak_bytes(strategy, NUM_ITEMS, steps, saves=saves) - baselines[saves]
         ratio = nbytes / (NUM_ITEMS * WIDTH * 4)

@@ -1,4 +1,7 @@
-"""Measure simulated FedAvg on many workers against a plain loop that does the same arithmetic, in new interpreters."""
+"""Measure simulated FedAvg on many workers against a plain loop that does the same arithmetic, in new interpreters.
+
+It should take at most four times as long.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class Measurement:
 
 JOBS = (Job(64, 64, 10), Job(256, 256, 4), Job(1024, 1024, 10), Job(100, 10_000, 50))
 QUICK_JOBS = (Job(2, 4, 1),)
-HEADER = Header("job", "runs", "plain loop", "simulated", "ratio (target: 4)", "range of the ratio", "peak memory")
+HEADER = Header("job", "runs", "plain loop", "simulated", "ratio", "range of the ratio", "peak memory")
 
 
 def _make_data() -> tuple[Tensor, Tensor]:

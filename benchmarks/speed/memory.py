@@ -1,4 +1,7 @@
-"""Growth of resident memory during a long `gt.train` on two CPU processes, with checkpoints and evaluations."""
+"""Growth of resident memory during a long `gt.train` on two CPU processes, with checkpoints and evaluations.
+
+It should stay under 1 %.
+"""
 
 from __future__ import annotations
 
@@ -69,9 +72,7 @@ def measure(strategy: str, first: int, last: int) -> list[dict[str, int]]:
 
 def growth(quick: bool) -> Outputs:
     first, last = (100, 300) if quick else (2000, 20000)
-    yield Header(
-        "strategy", "blocks", "process", f"MB in step {first:,}", f"MB in step {last:,}", "growth (target: under 1 %)"
-    )
+    yield Header("strategy", "blocks", "process", f"MB in step {first:,}", f"MB in step {last:,}", "growth")
     for strategy in ("ddp",) if quick else BLOCKS_BY_STRATEGY:
         before, after = measure(strategy, first, last)
         for process in before:

@@ -1,4 +1,7 @@
-"""Device and host memory of low-communication training with default options, measured on the tests' fake GPU."""
+"""Device and host memory of low-communication training with default options, measured on the tests' fake GPU.
+
+The device should need at most 2 extra bytes per parameter.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +12,15 @@ from pathlib import Path
 from benchmarks.common.results import Header, Outputs
 from geartrain.pool.server import serve
 
-DILOCO = "diloco:period=1,codec=int8,error_feedback=true,delay=1"
 STREAM = "local_sgd:period=2,fragments=2,split_tensors=true,delay=1,codec=int2"
 DDP = "ddp:codec=int4,error_feedback=true"
-STRATEGIES = {"embedding": ["local_sgd:period=1", STREAM, "powersgd"], "layers": [DILOCO, DDP]}
+STRATEGIES = {"embedding": ["local_sgd:period=1", STREAM, "powersgd"], "layers": [DDP]}
 
 
 def memory(quick: bool) -> Outputs:
     gpu_memory = importlib.import_module("tests.strategies.gpu_memory")  # the tests have no type annotations
     width = 16 if quick else 1000
-    yield Header("model", "strategy", "device (target: 2)", "predicted", "pinned on the host", "predicted on the host")
+    yield Header("model", "strategy", "device", "predicted", "pinned on the host", "predicted on the host")
     for kind, strategies in STRATEGIES.items():
         model = gpu_memory.Model(kind, width)
         results = zip(

@@ -1,6 +1,7 @@
 """Compare the step time of `gt.train` with one worker to that of a plain loop, on two cores.
 
 The two take turns after every step, so that other load on the host slows both alike. Their final losses must agree.
+Our step should take at most 1.05 times as long.
 """
 
 from __future__ import annotations
@@ -78,5 +79,5 @@ def step_times(quick: bool) -> Outputs:
     ours = turns.train_seconds[WARMUP_STEPS:]
     plain = turns.plain_seconds[WARMUP_STEPS:]
     ratio = statistics.median(first / second for first, second in zip(ours, plain, strict=True))
-    yield Header("threads", "`gt.train`", "PyTorch loop", "median ratio (target: 1.05)")
+    yield Header("threads", "`gt.train`", "PyTorch loop", "median ratio")
     yield str(THREADS), format_ms(statistics.median(ours)), format_ms(statistics.median(plain)), f"{ratio:.2f}"

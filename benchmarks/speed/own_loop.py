@@ -1,6 +1,7 @@
 """A user's loop on two nodes of an elastic job, against the same loop without geartrain on the faster one.
 
 Loading, training and evaluating are sleeps, so the ideal is known, and the cores are free for the job's own work.
+An equal node should give a speedup of 1.7, and a slow one should cost at most 3 %.
 """
 
 from __future__ import annotations
@@ -39,7 +40,6 @@ class Script:
 class Scenario:
     label: str
     script: Script
-    target: float
     slowdown: float = 1.0
     evaluates_on_all_nodes: bool = False
 
@@ -49,12 +49,11 @@ LOADING = Script(
 )
 EVALUATING = Script(batch=100, steps_per_epoch=12, epochs=7, train_seconds=0.005, held_out_samples=480)
 SCENARIOS = (
-    Scenario(label="equal, with loader workers and 10 % jitter", script=LOADING, target=1.7),
-    Scenario(label="four times slower; the main node evaluates", script=EVALUATING, target=0.97, slowdown=4),
+    Scenario(label="equal, with loader workers and 10 % jitter", script=LOADING),
+    Scenario(label="four times slower; the main node evaluates", script=EVALUATING, slowdown=4),
     Scenario(
         label="four times slower; both evaluate",
         script=EVALUATING,
-        target=0.97,
         slowdown=4,
         evaluates_on_all_nodes=True,
     ),
@@ -117,7 +116,7 @@ def run_script(script: Script, invite: Path | None = None, *, is_main: bool = Tr
 
 
 def speedups(quick: bool) -> Outputs:
-    yield Header("second node", "alone, s", "two nodes, s", "speedup", "after the first epoch", "target")
+    yield Header("second node", "alone, s", "two nodes, s", "speedup", "after the first epoch")
     seconds_alone: dict[Script, Seconds] = {}
     for scenario in SCENARIOS[:1] if quick else SCENARIOS:
         script = replace(scenario.script, steps_per_epoch=3) if quick else scenario.script
@@ -137,5 +136,4 @@ def speedups(quick: bool) -> Outputs:
             f"{seconds.whole:.1f}",
             f"{alone.whole / seconds.whole:.2f}",
             f"{alone.later_epochs / seconds.later_epochs:.2f}",
-            scenario.target,
         )

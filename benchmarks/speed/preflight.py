@@ -1,4 +1,7 @@
-"""Measure the CPU time that the preflight check adds to a small task, in new interpreters."""
+"""Measure the CPU time that the preflight check adds to a small task, in new interpreters.
+
+It should stay under two seconds.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def cost(quick: bool) -> Outputs:
     children = {"spawn": "a new interpreter (with a GPU, or on macOS)"}
     if can_use_torch_after_fork():
         children = {"fork": "a fork (Linux without a GPU)", **children}
-    yield Header("the check runs in", "CPU time before it", "the check (target: 2 s)", "ratio")
+    yield Header("the check runs in", "CPU time before it", "the check", "ratio")
     for child in list(children)[: 1 if quick else None]:
         before = []
         added = []

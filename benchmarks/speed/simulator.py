@@ -1,4 +1,7 @@
-"""The CPU time of predictions and simulations, and the overhead of simulated training over plain loops."""
+"""The CPU time of predictions and simulations, and the overhead of simulated training over plain loops.
+
+Simulated training should take at most 1.3 times as long as the plain loops.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ def training_overhead(quick: bool) -> Outputs:
         trainer = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=BATCH * workers)
         SimulatedEngine(DEFAULT_COMPUTE).run(trainer, CLUSTER, workers=workers)
 
-    yield Header(f"`digits` on {workers} simulated workers", "CPU time / that of plain loops (target: 1.3)")
+    yield Header(f"`digits` on {workers} simulated workers", "CPU time / that of plain loops")
     plain = partial(train_plain_loops, workers)
     for strategy in STRATEGIES[:1] if quick else STRATEGIES:
         simulated = partial(simulate_strategy, strategy)
@@ -123,17 +126,17 @@ def prepare_resnet_steps(ranks: int) -> Callable[[], object]:
     return lambda: SimulatedEngine(Roofline()).run(trainer, load_cluster("ethernet-100g"), workers=ranks, meta=True)
 
 
-# Description, preparation, its size in a full and in a quick run, and the target in CPU seconds.
+# Description, preparation, and its size in a full and in a quick run.
 SPEED_CASES = (
-    ("{:,} varied predictions", prepare_predictions, 1000, 1, 10),
-    ("one prediction for Llama 3 405B on {:,} GPUs", prepare_llama_405b, 16_384, 128, 1),
-    ("20 all-reduces of 4 kB on {:,} simulated ranks", prepare_all_reduces, 1024, 4, 4),
-    ("two timing-only steps of ResNet-50 on {:,} simulated ranks", prepare_resnet_steps, 1024, 2, 60),
+    ("{:,} varied predictions", prepare_predictions, 1000, 1),
+    ("one prediction for Llama 3 405B on {:,} GPUs", prepare_llama_405b, 16_384, 128),
+    ("20 all-reduces of 4 kB on {:,} simulated ranks", prepare_all_reduces, 1024, 4),
+    ("two timing-only steps of ResNet-50 on {:,} simulated ranks", prepare_resnet_steps, 1024, 2),
 )
 
 
 def cpu_times(quick: bool) -> Outputs:
-    yield Header("work, without tracing the model", "CPU seconds", "target")
-    for description, prepare, full_size, quick_size, target in SPEED_CASES:
+    yield Header("work, without tracing the model", "CPU seconds")
+    for description, prepare, full_size, quick_size in SPEED_CASES:
         size = quick_size if quick else full_size
-        yield description.format(size), f"{time_call(prepare(size)).cpu:.3g}", target
+        yield description.format(size), f"{time_call(prepare(size)).cpu:.3g}"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import importlib
 import logging
 import multiprocessing
-import os
 import tempfile
 import time
 from contextlib import ExitStack
@@ -17,9 +16,7 @@ from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 
 import geartrain as gt
 from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
@@ -27,8 +24,6 @@ from benchmarks.faults.nodes import preload_modules
 
 BATCH = 96
 NUM_LAYERS = 48
-ALONE = "alone"
-TORCH_DDP = "torch"
 
 _COLUMNS = 256
 _TIMEOUT_SECONDS = 600
@@ -39,7 +34,7 @@ class SleepingJob:
     """One run.
 
     Attributes:
-        method: A strategy, `ALONE` for a plain loop, or `TORCH_DDP` for PyTorch's DDP on direct links.
+        method: The strategy.
         millions: The number of trained parameters.
         seconds: How long forward and backward take for the whole batch.
         mbit: The bandwidth of each node's link in each direction, or None for no limit.
@@ -94,34 +89,19 @@ def create_optimizer(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.AdamW(model.parameters(), fused=True)
 
 
-def _train(job: SleepingJob, rank: int, meeting_point: str, times: Tensor) -> None:
+def _train(job: SleepingJob, rank: int, invite: str, times: Tensor) -> None:
     """Write this node's start, and the end of each step in which it takes part, into `times`."""
     torch.manual_seed(0)
-    model: nn.Module = SleepingModel(job.millions, job.seconds)
+    model = SleepingModel(job.millions, job.seconds)
     optimizer = create_optimizer(model)
-
-    def take_step(step: int, batch_size: int) -> None:
-        optimizer.zero_grad()
-        model(torch.ones(batch_size, 1)).backward()
-        optimizer.step()
-        times[1 + step] = time.monotonic()
-
     times[0] = time.monotonic()
-    if job.method == ALONE:
-        for step in range(job.steps):
-            take_step(step, BATCH)
-    elif job.method == TORCH_DDP:
-        os.environ["GLOO_SOCKET_IFNAME"] = "wan"
-        dist.init_process_group("gloo", init_method=f"file://{meeting_point}", rank=rank, world_size=job.num_nodes)
-        model = DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
-        for step in range(job.steps):
-            take_step(step, BATCH // job.num_nodes)
-        dist.barrier()
-    else:
-        ctx = gt.init(join=meeting_point, main=rank == 0)
-        with gt.attach(model, optimizer, strategy=job.method, ctx=ctx) as attached:
-            for step in attached.steps(job.steps, batch_size=BATCH):
-                take_step(step, len(attached.share))
+    ctx = gt.init(join=invite, main=rank == 0)
+    with gt.attach(model, optimizer, strategy=job.method, ctx=ctx) as attached:
+        for step in attached.steps(job.steps, batch_size=BATCH):
+            optimizer.zero_grad()
+            model(torch.ones(len(attached.share), 1)).backward()
+            optimizer.step()
+            times[1 + step] = time.monotonic()
 
 
 def run(job: SleepingJob) -> list[float]:
@@ -141,15 +121,13 @@ def run(job: SleepingJob) -> list[float]:
         for rank in range(job.num_nodes):
             wan.add(f"node-{rank}", delay=job.round_trip / 4, mbit=job.mbit)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        meeting_point = f"{folder}/store"
-        if job.method not in (ALONE, TORCH_DDP):
-            start_server = partial(gt.serve, f"{ROUTER_ADDRESS}:0", folder, min_nodes=job.num_nodes)
-            meeting_point = str(stack.enter_context(wan.call(ROUTER, start_server)).invite_path)
+        start_server = partial(gt.serve, f"{ROUTER_ADDRESS}:0", folder, min_nodes=job.num_nodes)
+        invite = str(stack.enter_context(wan.call(ROUTER, start_server)).invite_path)
 
         def run_node(rank: int) -> None:
             wan.enter(f"node-{rank}")
             logging.getLogger("geartrain").setLevel(logging.INFO if rank == 0 else logging.ERROR)
-            _train(job, rank, meeting_point, times[rank])
+            _train(job, rank, invite, times[rank])
 
         processes = [context.Process(target=run_node, args=(rank,)) for rank in range(job.num_nodes)]
         for process in processes:

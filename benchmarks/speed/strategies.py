@@ -2,6 +2,7 @@
 
 Both sides train the same MLP on the same batch and take turns within one run, so that they see the same host load.
 Their losses must agree.
+Our step should take at most 1.05 times as long.
 """
 
 from __future__ import annotations
@@ -178,9 +179,7 @@ class AlternatingTimer:
 
 
 def compare_with_references(reference_by_strategy: dict[str, type], quick: bool) -> Outputs:
-    yield Header(
-        "strategy", "reference", "our step", "theirs", "median ratio (target: 1.05)", "largest loss difference"
-    )
+    yield Header("strategy", "reference", "our step", "theirs", "median ratio", "largest loss difference")
     for strategy, reference_class in reference_by_strategy.items():
         timer = AlternatingTimer(strategy, reference_class, 1 if quick else 8)
         rounds, difference = RealEngine("cpu", isolated=True).run(timer, workers=2).results[0]

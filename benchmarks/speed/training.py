@@ -5,6 +5,7 @@ Both sides train the same transformer with AdamW and clipping on the same batche
 Processes and memory are the peaks of a whole launch of one side, torchrun included. Memory is the sum of the
 proportional set sizes. For step times, the sides take turns in the same processes, so that they share the threads, the
 allocator's settings and the machine's drift. There, `gt.train` also has a run folder and logs to TensorBoard.
+Our step should take at most 1.03 times as long under DDP, and 1.05 times under FSDP.
 """
 
 from __future__ import annotations
@@ -70,15 +71,15 @@ def measure_steps(strategy: str, num_rounds: int) -> list[tuple[float, float]]:
 
 
 def overhead(quick: bool) -> Outputs:
-    yield Header("", "`gt.train`", "PyTorch", "ratio", "range of the rounds", "target")
+    yield Header("", "`gt.train`", "PyTorch", "ratio", "range of the rounds")
     our_processes, our_bytes = measure_footprint("geartrain")
     processes, num_bytes = measure_footprint("pytorch")
-    yield "processes, `ddp`", our_processes, processes, f"{our_processes / processes:.2f}", "", "1"
+    yield "processes, `ddp`", our_processes, processes, f"{our_processes / processes:.2f}", ""
     mebibytes = (f"{value / 2**20:.0f} MiB" for value in (our_bytes, num_bytes))
-    yield "peak memory, `ddp`", *mebibytes, f"{our_bytes / num_bytes:.2f}", "", "1.15"
-    for strategy, num_rounds, target in (("ddp", 9, 1.03), ("fsdp", 3, 1.05)):
+    yield "peak memory, `ddp`", *mebibytes, f"{our_bytes / num_bytes:.2f}", ""
+    for strategy, num_rounds in (("ddp", 9), ("fsdp", 3)):
         rounds = measure_steps(strategy, 1 if quick else num_rounds)
         medians = (format_ms(statistics.median(seconds)) for seconds in zip(*rounds, strict=True))
         ratios = [ours / theirs for ours, theirs in rounds]
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-        yield f"step, `{strategy}`", *medians, f"{statistics.median(ratios):.2f}", spread, target
+        yield f"step, `{strategy}`", *medians, f"{statistics.median(ratios):.2f}", spread

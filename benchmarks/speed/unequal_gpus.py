@@ -1,6 +1,7 @@
 """Two fake GPUs, one three times as fast as the other, in an elastic job against the fast one without geartrain.
 
 The GPUs work through a queue, so a loop that timed its launches would give both the same share, and reach 0.67.
+The speedup should be at least 1.2.
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ from tests.fake_cuda.processes import run_nodes_with_fake_gpus, with_fake_gpu
 SECONDS_PER_BATCH = (0.8, 2.4)
 STEPS = 22
 TIMED_STEPS = 6
-TARGET = 1.2
 
 
 def time_steps(loop: str, strategy: str | None, steps: int, index: int = 0) -> tuple[float, list[int]]:
@@ -46,7 +46,7 @@ def time_steps(loop: str, strategy: str | None, steps: int, index: int = 0) -> t
 
 def speedups(quick: bool) -> Outputs:
     importlib.import_module("tests.elastic.gpu_loops")  # once, and before PyTorch is patched
-    yield Header("loop", "fast GPU alone [s]", "both [s]", f"speedup (target: {TARGET})", "shares", "from step")
+    yield Header("loop", "fast GPU alone [s]", "both [s]", "speedup", "shares", "from step")
     for loop in ["attach"] if quick else ["attach", "Trainer", "Lightning"]:
         alone, _ = with_fake_gpu(partial(time_steps, loop, None, TIMED_STEPS + 3))
         with tempfile.TemporaryDirectory() as folder, gt.serve("127.0.0.1:0", folder, min_nodes=2) as server:

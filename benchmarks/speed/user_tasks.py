@@ -1,4 +1,7 @@
-"""How fast `geartrain.train` simulates a user's task: against a plain loop, and on two cores against one."""
+"""How fast `geartrain.train` simulates a user's task: against a plain loop, and on two cores against one.
+
+Steps above 30 ms should cost at most 1.25 times a plain loop's, and two cores should be 1.6 times as fast as one.
+"""
 
 from __future__ import annotations
 
@@ -108,8 +111,8 @@ def simulation_speed(quick: bool) -> Outputs:
     yield Header(
         f"task, `ddp` on {WORKERS} workers",
         "step of a plain loop",
-        "CPU time on one core / plain loop (target above 30 ms: 1.25)",
-        "speed-up on two cores (target: 1.6)",
+        "CPU time on one core / plain loop",
+        "speed-up on two cores",
     )
     threads = torch.get_num_threads()
     try:

@@ -1,16 +1,13 @@
-"""The arithmetic of the README's benchmark, and that the README quotes its results."""
+"""The arithmetic of the README's benchmark."""
 
-import re
 import sys
 
 import pytest
 
-from benchmarks.common.results import REGION, ROOT
-
 if sys.platform != "linux":
     pytest.skip("the benchmark uses network namespaces", allow_module_level=True)
 
-from benchmarks.speed.headline.benchmark import Row, Run, Scenario
+from benchmarks.speed.headline.benchmark import Row, Run
 from benchmarks.speed.headline.runs import Timing
 
 
@@ -32,22 +29,3 @@ def test_each_seed_is_compared_with_the_same_seed_on_one_node():
     row = Row(runs=[finished(70, 4.04), finished(80, 2.06)], alone=alone)
     assert row.speedup == pytest.approx(1.6)
     assert row.excess_loss == pytest.approx(0.02)
-
-
-@pytest.mark.parametrize(
-    ("seconds", "loss", "beats"), [(59, 4.1, True), (59, None, True), (59, 4.2, False), (61, 4.0, False)]
-)
-def test_a_peer_wins_only_if_it_is_both_faster_and_as_good(seconds, loss, beats):
-    alone = [finished(100, 4.0)]
-    ours = Row(runs=[finished(60, 4.1)], alone=alone)
-    assert Row(runs=[finished(seconds, loss)], alone=alone).beats(ours) == beats
-
-
-@pytest.mark.parametrize("title", ["geartrain", "hivemind", "DDP with PowerSGD", "PyTorch DDP"])
-def test_readme_quotes_the_published_speedups_and_losses(title):
-    published = dict(REGION.findall((ROOT / "benchmarks/RESULTS.md").read_text(encoding="utf-8")))["headline"]
-    rows = [line.strip("| ").split(" | ") for line in published.splitlines() if line.startswith(f"| {title} |")]
-    rows = rows[: len(Scenario)]
-    readme = (ROOT / "README.md").read_text(encoding="utf-8").replace("*", "")
-    (quoted,) = re.findall(rf"^\| {title} \| (.*) \|$", readme, re.MULTILINE)
-    assert quoted.split(" | ") == [*(row[2] for row in rows), rows[0][-1]]

@@ -1,9 +1,10 @@
-"""Generates the lists of errors, tasks, clusters and attachable strategies from the code."""
+"""Generates the lists of errors, tasks, clusters and attachable strategies from the code, and the README's table."""
 
 import dataclasses
 import inspect
 from collections.abc import Mapping
 
+from benchmarks.common.results import REGION, Header, format_table
 from geartrain.cli.strategy_description import _collect_option_docs, _split_docstring
 from geartrain.common import errors
 from geartrain.simulator.cluster import device, injected_faults, list_presets, load_cluster, overrides, spec
@@ -35,12 +36,24 @@ CLUSTER_TABLES = {
 def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
     """Return the up-to-date text of the pages with these lists."""
     contents = {
+        "README.md": summarize_headline(),
         "reference/errors.md": list_errors(),
         "reference/tasks.md": list_tasks(),
         "reference/clusters.md": list_clusters(),
         "train/own-loop.md": list_attachable_strategies(),
     }
     return {page: replace_block(pages[page], content) for page, content in contents.items()}
+
+
+def summarize_headline() -> str:
+    """Return each method's speedup in the three tables of the benchmark `headline`, and its loss in the first."""
+    published = dict(REGION.findall((ROOT / "benchmarks/RESULTS.md").read_text(encoding="utf-8")))["headline"]
+    rows = []
+    for method in ("geartrain", "hivemind", "DDP with PowerSGD", "PyTorch DDP"):
+        runs = [line.strip("| ").split(" | ") for line in published.splitlines() if line.startswith(f"| {method} |")]
+        speedups = [speedup + ("*" if "extrapolated" in seconds else "") for _, seconds, speedup, *_ in runs]
+        rows.append((method, *speedups, runs[0][-1]))
+    return format_table(Header("method", "equal node", "half as fast", "down 25 % of the run", "final loss"), rows)
 
 
 def describe_class(kind: type) -> str:

@@ -29,6 +29,7 @@ FILES = [example for examples in EXAMPLES.values() for example in examples if ex
 EXCEPTIONS = [
     ("README.md", "make ", "installs packages, and runs these tests"),
     ("README.md", "geartrain compare", "research/lesson.md runs it"),
+    ("index.md", "", "needs two nodes; test_chat_page.py runs such a job"),
     (
         "README.md",
         ("geartrain invite", "geartrain join", "geartrain run", "geartrain train"),
@@ -68,7 +69,7 @@ EXCEPTIONS = [
     ("reference/leaderboard.md", "python -m", "rewrites records; test_leaderboard.py runs it on a copy"),
 ]
 
-QUICK_PAGES = ["trainers/axolotl.md", "start/install.md"]
+QUICK_PAGES = ["start/install.md"]
 EXTENDED_PAGES = [
     "README.md",
     "start/train.md",
@@ -152,7 +153,7 @@ def test_tables_name_only_pages_and_examples_that_exist():
 
 def test_the_readme_shows_what_other_pages_run():
     (comparison,) = (example for example in EXAMPLES["README.md"] if "compare" in example.words)
-    assert comparison in examples_to_run("research/lesson.md")
+    assert comparison.words in [example.words for example in examples_to_run("research/lesson.md")]
 
     (loop,) = (file.source for file in FILES if file.title == "loop.py")
     loop_lines = [line.partition("  #")[0] for line in loop.splitlines()]

@@ -1,15 +1,13 @@
 """Checks that each fault, engine and strategy recovers or reports the root cause within seconds.
 
 CI runs every fault on real processes under `ddp`, and an exception under every strategy.
-`make soak` runs the other cells. Both write build/faults.md, and with GEARTRAIN_REWRITE_DOCS=1 RESULTS.md. Select
+`make soak` runs the other cells. Both write build/faults.md. Select
 cells with -k, as in `pytest tests/faults -k "stopped and real"`. Results accumulate in build/faults.json.
 Delete it to start over.
 """
 
 import itertools
 import json
-import os
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,7 +17,6 @@ from tests.faults.matrix import ENGINES, FAULTS, STRATEGIES, CellResult, Fault, 
 from tests.simulator.emulated.support import emulation_skip_reason
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "benchmarks" / "RESULTS.md"
 TABLE = ROOT / "build" / "faults.md"
 RESULTS_FILE = ROOT / "build" / "faults.json"
 
@@ -39,11 +36,6 @@ def cells() -> Iterator[Cells]:
     TABLE.parent.mkdir(exist_ok=True)
     RESULTS_FILE.write_text(json.dumps([[cell, str(what)] for cell, what in found.items()], indent=0))
     TABLE.write_text(tables(found), encoding="utf-8")
-    if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
-        text = PAGE.read_text(encoding="utf-8")
-        begin = "<!-- measured -->\n"
-        end = "<!-- end -->"
-        PAGE.write_text(re.sub(f"{begin}.*?{end}", lambda _: begin + tables(found) + end, text, flags=re.DOTALL))
 
 
 def tables(found: Cells) -> str:

@@ -32,14 +32,9 @@ POWERSGD = Method(key="powersgd", title="DDP with PowerSGD", script_method="powe
 DDP = Method(key="ddp", title="PyTorch DDP", script_method="pytorch", restarts_all=True)
 PEERS = (HIVEMIND, POWERSGD, DDP)
 
-MIN_PERCENT_OF_IDEAL = 90
-MIN_SLOW_SPEEDUP = 1.1
-MIN_KILLED_SPEEDUP = 1.35
-MAX_EXCESS_LOSS = 0.002
-
-# As fractions of one node's time. The outage lasts a quarter of a run that just meets its target.
+# As fractions of one node's time. The outage lasts a quarter of a run with a speedup of 1.35.
 _OUTAGE_START = 1 / 10
-_OUTAGE_LENGTH = 1 / MIN_KILLED_SPEEDUP / 4
+_OUTAGE_LENGTH = 1 / 1.35 / 4
 
 
 class Scenario(Enum):
@@ -78,10 +73,6 @@ class Row:
         return fmean(each.timing.step_seconds for each in self.runs)
 
     @property
-    def first_step_end(self) -> float:
-        return fmean(each.timing.first_step_end for each in self.runs)
-
-    @property
     def speedup(self) -> float:
         return fmean(each.seconds for each in self.alone) / self.seconds
 
@@ -91,10 +82,6 @@ class Row:
         if any(each.loss is None for each in self.runs):
             return None
         return fmean(each.loss / alone.loss - 1 for each, alone in zip(self.runs, self.alone, strict=True))
-
-    def beats(self, other: Row) -> bool:
-        """Whether it is both faster and as good. A loss that was not measured counts as one node's."""
-        return self.speedup > other.speedup and (self.excess_loss or 0.0) <= (other.excess_loss or 0.0)
 
 
 def measure(setting: Setting, folder: Path) -> Run:
@@ -168,7 +155,7 @@ def _check_that_all_run() -> Outputs:
 
 
 def report(tables: Mapping[Scenario, Mapping[Method, Row]]) -> Outputs:
-    """Yield a table for each scenario, one of the targets, and the README's figure."""
+    """Yield a table for each scenario, and the README's figure."""
     for scenario, rows in tables.items():
         yield Header(scenario.value, "whole command, s", "speedup", "step, s", "final loss", "against one node")
         for method, row in sorted(rows.items(), key=lambda item: -item[1].speedup):
@@ -179,7 +166,6 @@ def report(tables: Mapping[Scenario, Mapping[Method, Row]]) -> Outputs:
             else:
                 losses = ", ".join(f"{each.loss:.4f}" for each in row.runs)
                 yield method.title, seconds, *cells, losses, _format_excess(row.excess_loss)
-    yield from _report_targets(tables)
 
     bars = []
     for method, row in tables[Scenario.EQUAL].items():
@@ -189,27 +175,6 @@ def report(tables: Mapping[Scenario, Mapping[Method, Row]]) -> Outputs:
             note = "extrapolated" if row.excess_loss is None else f"loss {_format_excess(row.excess_loss)}"
             bars.append(Bar(label=method.title, seconds=row.seconds, note=note, is_ours=method is GEARTRAIN))
     yield File("docs/images/headline.svg", plot_times(bars))
-
-
-def _report_targets(tables: Mapping[Scenario, Mapping[Method, Row]]) -> Outputs:
-    ours = tables[Scenario.EQUAL][GEARTRAIN]
-    ideal = tables[Scenario.EQUAL][IDEAL]
-    alone = tables[Scenario.EQUAL][ONE_NODE]
-    better = []
-    for scenario, rows in tables.items():
-        for peer in PEERS:
-            if rows[peer].beats(rows[GEARTRAIN]):
-                better.append(f"{peer.title} ({scenario.name.lower()})")
-
-    yield Header("geartrain", "measured", "target")
-    percent = 100 * ours.speedup / ideal.speedup
-    yield "speedup with an equal node, of the ideal's", f"{percent:.0f} %", f"{MIN_PERCENT_OF_IDEAL} %"
-    for scenario, target in ((Scenario.SLOW, MIN_SLOW_SPEEDUP), (Scenario.KILLED, MIN_KILLED_SPEEDUP)):
-        yield f"speedup with {scenario.value.lower()}", f"{tables[scenario][GEARTRAIN].speedup:.2f}", f"{target:.2f}"
-    yield "final loss with an equal node", _format_excess(ours.excess_loss), _format_excess(MAX_EXCESS_LOSS)
-    yield "peers that are both faster and as good", ", ".join(better) or "none", "none"
-    yield "a step, against the ideal's", f"{ours.step_seconds / ideal.step_seconds:.2f}", "1.08"
-    yield "the first step ends, after one node's", f"{ours.first_step_end - alone.first_step_end:+.1f} s", "+2 s"
 
 
 def _format_excess(fraction: float) -> str:

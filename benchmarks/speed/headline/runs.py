@@ -79,10 +79,6 @@ class Timing:
     exit: float | None
 
     @property
-    def first_step_end(self) -> float:
-        return min(self.step_ends.values())
-
-    @property
     def step_seconds(self) -> float:
         """The mean time of the steps after the second. PowerSGD does not compress the first two."""
         first = sorted(self.step_ends)[1]
