@@ -114,8 +114,8 @@ class PassiveAverager(PairwiseModelAverager):
             while True:
                 source = self._ctx.recv_any(self._recv_buffer, self._group, _REQUEST_TAG)
                 self._average_and_reply(source, self._send_buffer, self._recv_buffer)
-        # A sender died after announcing a request, and gloo can no longer receive from any source (see "Receives from
-        # any source" in docs/decisions.md). Fall back to one task and buffer per requester.
+        # A sender died after announcing a request, and gloo can no longer receive from any source.
+        # Fall back to one task per requester. That is not the default, because each needs a buffer for the model.
         for requester in self._requesters:
             self._ctx.spawn(partial(self._serve_requester, requester), f"averaging-{requester}", daemon=True)
 
