@@ -1,0 +1,144 @@
+"""Scripts whose weights depend on the size of every gradient, since they use plain SGD.
+
+Each is a function of a `Recipe`, a model, and a strategy. Without a strategy, it uses no geartrain.
+"""
+
+import time
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+from torch.nn.functional import mse_loss
+from torch.utils.data import DataLoader
+
+import geartrain as gt
+from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
+
+ROWS = 60
+BATCH = 8  # so an epoch has seven whole batches and a half one
+EPOCHS = 2
+SECONDS_PER_SAMPLE = 0.004  # so that the nodes are about equally fast
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """`clip_by` is "norm" or "value"."""
+
+    accumulation: int = 1
+    clip_by: str = "norm"
+    limit: float | None = None
+
+
+class Regression(nn.Module):
+    """It records how many samples it has trained, and its weights after each update."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = make_model()
+        self.num_samples = 0
+        self.history = []
+
+    def forward(self, labels):
+        self.work(labels)
+        return {"loss": mse_loss(self.layers(INPUTS[labels]), TARGETS[labels])}
+
+    def work(self, rows):
+        self.num_samples += len(rows)
+        time.sleep(SECONDS_PER_SAMPLE * len(rows))
+
+    def build_optimizer(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.5)
+        optimizer.register_step_post_hook(lambda *_: self.history.append(flat_weights(self)))
+        return optimizer
+
+
+class SameGradients(Regression):
+    """All shares of a batch have the same gradient."""
+
+    def forward(self, labels):
+        self.work(labels)
+        return {"loss": mse_loss(self.layers(INPUTS), TARGETS)}
+
+
+class SummedItems(Regression):
+    """Like a language model, it lets the Trainer divide its loss by the labels of the whole step."""
+
+    accepts_loss_kwargs = True
+
+    def forward(self, labels, num_items_in_batch):
+        return {"loss": super().forward(labels)["loss"] * len(labels) / num_items_in_batch}
+
+
+def own_loop(recipe, model, strategy=None):
+    """It clips scaled gradients with a scaled limit, and divides even a short step by the full accumulation."""
+    optimizer = model.build_optimizer()
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=3)
+    clip = {"norm": nn.utils.clip_grad_norm_, "value": nn.utils.clip_grad_value_}[recipe.clip_by]
+    attach = gt.attach if strategy else Unattached
+    job = attach(model, optimizer, strategy=strategy, scaler=scaler, num_microbatches=recipe.accumulation)
+    loader = job.shard(DataLoader(range(ROWS), BATCH))
+    for _ in job.epochs(EPOCHS):
+        for count, rows in enumerate(loader, 1):
+            scaler.scale(model(rows)["loss"] / recipe.accumulation).backward()
+            if count % recipe.accumulation == 0 or count == len(loader):
+                if recipe.limit is not None:
+                    clip(model.parameters(), recipe.limit * scaler.get_scale())
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+    job.finish()
+
+
+def trainer(recipe, model, strategy=None):
+    import transformers
+
+    from geartrain.integrations.transformers import GeartrainTrainer
+
+    args = transformers.TrainingArguments(
+        output_dir="output",
+        use_cpu=True,
+        report_to=[],
+        disable_tqdm=True,
+        save_strategy="no",
+        lr_scheduler_type="constant",
+        num_train_epochs=EPOCHS,
+        per_device_train_batch_size=BATCH,
+        gradient_accumulation_steps=recipe.accumulation,
+        max_grad_norm=recipe.limit or 0,
+    )
+    rows = [{"labels": row} for row in range(ROWS)]
+    options = {"model": model, "args": args, "train_dataset": rows, "optimizers": (model.build_optimizer(), None)}
+    if strategy:
+        GeartrainTrainer(strategy=strategy, **options).train()
+    else:
+        transformers.Trainer(**options).train()
+
+
+def lightning(recipe, model, strategy=None):
+    from lightning import LightningModule, Trainer
+
+    from geartrain.integrations.lightning import GeartrainStrategy
+
+    class Module(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def training_step(self, rows):
+            return self.model(rows)
+
+        def configure_optimizers(self):
+            return self.model.build_optimizer()
+
+    Trainer(
+        accelerator="cpu",
+        strategy=GeartrainStrategy(strategy) if strategy else "auto",
+        max_epochs=EPOCHS,
+        accumulate_grad_batches=recipe.accumulation,
+        gradient_clip_val=recipe.limit,
+        gradient_clip_algorithm=recipe.clip_by,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    ).fit(Module(), DataLoader(range(ROWS), BATCH))
