@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import traceback
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import CodeType, FunctionType
@@ -14,18 +13,13 @@ from torch._C._dynamo import eval_frame
 
 CallableT = TypeVar("CallableT", bound=Callable[..., Any])
 
-# Their frames are on the stack while a forward graph is traced, and while any graph is compiled.
-_COMPILER_MODULES = ("torch._dynamo.convert_frame", "torch._inductor.compile_fx")
-
 
 def is_any_thread_compiling() -> bool:
     """Return whether `torch.compile` is at work. `torch.compiler.is_compiling` misses a lazily compiled backward."""
-    if _COMPILER_MODULES[0] not in sys.modules:
-        return False
-    for innermost in sys._current_frames().values():
-        if any(frame.f_globals.get("__name__") in _COMPILER_MODULES for frame, _ in traceback.walk_stack(innermost)):
-            return True
-    return False
+    # Importing Dynamo takes seconds, and another thread may be in the middle of it.
+    handler = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)
+    # Callbacks of our own would not last, because `torch.compiler.reset` removes them.
+    return handler is not None and bool(handler._CompilationCallbackHandler__pending_callbacks_counter)
 
 
 def disable_compile(target: CallableT) -> CallableT:

@@ -11,11 +11,11 @@ import os
 import sys
 import sysconfig
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
-from types import CodeType, FrameType
+from types import FrameType
 
 from geartrain.common.errors import GeartrainError, TaskError
 
@@ -29,8 +29,8 @@ _TRAINING_CODE_PATHS = (
     _PACKAGE_DIR + os.path.join("trainer", "loop") + os.sep,
 )
 _CONTEXT_FILE = _PACKAGE_DIR + os.path.join("core", "context.py")
-_ENTRY_POINTS: dict[int, CodeType] = {}
-"""The code at which a walk up the stack ends, by its `id`. Hashing code would read all of it, for every frame."""
+_ENTRY_POINTS: set[tuple[str, str]] = set()
+"""The file and the name of each function at which a reported stack begins."""
 _TORCH_SPEC = importlib.util.find_spec("torch")  # locates it without importing it
 _TORCH_DIRS = (str(Path(_TORCH_SPEC.origin or "").resolve().parent) + os.sep,) if _TORCH_SPEC else ()
 _STDLIB_DIR = str(Path(sysconfig.get_path("stdlib")).resolve()) + os.sep
@@ -70,25 +70,31 @@ def is_geartrain_file(filename: str) -> bool:
     return _resolve_filename(filename).startswith(_PACKAGE_DIR)
 
 
+def is_torch_file(filename: str, *prefixes: str) -> bool:
+    """Return whether a file belongs to PyTorch, and its path there starts with a prefix such as "distributed/"."""
+    paths = tuple(folder + prefix.replace("/", os.sep) for folder in _TORCH_DIRS for prefix in prefixes)
+    return _resolve_filename(filename).startswith(paths)
+
+
 def register_entry_point(function: Callable[..., object]) -> None:
     """Mark `function` as a launcher of user code, so that reported stack traces omit it and its callers."""
-    _ENTRY_POINTS[id(function.__code__)] = function.__code__
+    _ENTRY_POINTS.add((function.__code__.co_filename, function.__code__.co_name))
 
 
-def user_stack(frame: FrameType | None) -> Sequence[SourceLocation]:
-    """Return the user-code locations on the stack, innermost last, or one geartrain location if there are none."""
-    locations: list[SourceLocation] = []
-    while frame is not None and id(code := frame.f_code) not in _ENTRY_POINTS:
-        locations.append((code.co_filename, frame.f_lineno, code.co_name))
-        frame = frame.f_back
-    return _filter_user_locations(locations[::-1])
+def source_locations(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLocation]:
+    """Return the locations of what `traceback.walk_stack` or `traceback.walk_tb` yields."""
+    return [(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in frames]
+
+
+def user_stack(stack: Sequence[SourceLocation]) -> Sequence[SourceLocation]:
+    """Return the user-code locations of a stack, innermost last, or one geartrain location if there are none."""
+    starts = [index + 1 for index, (filename, _, name) in enumerate(stack) if (filename, name) in _ENTRY_POINTS]
+    return _filter_user_locations(stack[max(starts, default=0) :])
 
 
 def user_traceback(error: BaseException) -> Sequence[SourceLocation]:
     """Return the user-code locations in the traceback of `error`, innermost last."""
-    return _filter_user_locations(
-        [(f.filename, f.lineno or 0, f.name) for f in traceback.extract_tb(error.__traceback__)]
-    )
+    return _filter_user_locations(source_locations(traceback.walk_tb(error.__traceback__)))
 
 
 @contextmanager
@@ -142,7 +148,7 @@ def format_source_location(location: SourceLocation) -> str:
     return f"{filename}:{line} in {function}: {linecache.getline(filename, line or 0).strip()}"
 
 
-def innermost_user_location(frame: FrameType | None) -> str:
-    """Return the innermost user-code location as a string, or "" if there is no frame."""
-    locations = user_stack(frame)
+def innermost_user_location(stack: Sequence[SourceLocation]) -> str:
+    """Return the innermost user-code location as a string, or "" if the stack is empty."""
+    locations = user_stack(stack)
     return format_source_location(locations[-1]) if locations else ""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 
 from geartrain.common.errors import (
@@ -211,7 +210,7 @@ class FailureExplainer:
 
 
 def _format_thread_stack(thread: SimThread, limit: int = 3) -> str:
-    return _format_stack(user_stack(sys._current_frames().get(thread.os_thread.ident or 0)), limit)
+    return _format_stack(user_stack(thread.stack()), limit)
 
 
 def _format_stack(stack: Sequence[SourceLocation], limit: int) -> str:

@@ -17,6 +17,7 @@ import torch.distributed as dist
 import geartrain as gt
 from geartrain.common.errors import PreemptedError, RankFailed
 from geartrain.common.usercode.stack_frames import user_stack
+from geartrain.common.usercode.thread_stacks import thread_stacks
 from geartrain.core.task.rng import peek_random_numbers
 from geartrain.runtime.real.engine import RealEngine
 from tests.raising import raises_with
@@ -121,7 +122,7 @@ def test_a_signal_loses_no_step(signum, error, tmp_path):
 
 def test_the_reported_stack_of_the_rank_omits_its_caller():
     def main(ctx):
-        return [function for _, _, function in user_stack(sys._getframe())]
+        return [function for _, _, function in user_stack(thread_stacks()[threading.get_ident()])]
 
     assert RealEngine().run(main, workers=1).results == [["main"]]
 

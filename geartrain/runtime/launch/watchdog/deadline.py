@@ -7,15 +7,15 @@ try. After a quiet spell, the user learns where each rank is. At the timeout, th
 from __future__ import annotations
 
 import logging
-import sys
+import os
 import time
-import traceback
 from collections.abc import Callable
 from datetime import timedelta
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.units import parse_time
+from geartrain.common.usercode.thread_stacks import thread_stacks
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ POLL_SECONDS = 0.5
 
 _MIN_TIMEOUT = 4 * POLL_SECONDS
 _MAX_POLL_GAP = 4 * POLL_SECONDS
-_DEBUGGER_PACKAGES = ("bdb", "pdb", "pydevd")
+_DEBUGGER_FILES = ("bdb.py", "pdb.py", "pydevd.py")
 
 
 def parse_timeout(text: str | None) -> float:
@@ -97,8 +97,5 @@ class Deadline:
 
 def _is_in_debugger() -> bool:
     """Return whether a thread of this process is in a debugger, where the user may take any time."""
-    for innermost in sys._current_frames().values():
-        for frame, _ in traceback.walk_stack(innermost):
-            if frame.f_globals.get("__name__") in _DEBUGGER_PACKAGES:
-                return True
-    return False
+    filenames = {filename for stack in thread_stacks().values() for filename, _, _ in stack}
+    return any(os.path.basename(filename) in _DEBUGGER_FILES for filename in filenames)

@@ -8,23 +8,23 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from types import FrameType
 from typing import Literal
 
-from geartrain.common.usercode.stack_frames import innermost_user_location, is_user_file
+from geartrain.common.usercode.stack_frames import SourceLocation, innermost_user_location, is_torch_file, is_user_file
+from geartrain.common.usercode.thread_stacks import thread_stacks
 from geartrain.core.trace.rank_log import OpKey
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.deadline import POLL_SECONDS
 from geartrain.runtime.launch.watchdog.traffic import ProgressMeter
 
 _PREALLOCATED_BYTES = 4096  # bytes that a file has from the start
-_WRAPPER_MODULES = ("torch.distributed.elastic.", "torch.distributed.c10d_logger")
+_WRAPPER_FILES = ("distributed/elastic/", "distributed/c10d_logger.py")
 """PyTorch wrapper modules to skip when searching a call stack for the current `torch.distributed` call."""
 _MAX_COMM_OPS_SEARCHED = 1000  # Operations searched for the one that a rank is blocked in; chosen.
 
@@ -137,7 +137,9 @@ class HeartbeatWriter:
 
 def inspect_rank(recorder: RankLogRecorder, thread_id: int) -> Heartbeat:
     """Return where a rank's main thread is, and what it waits for."""
-    function, location = _thread_source_location(thread_id)
+    stack = thread_stacks().get(thread_id, [])
+    function = _distributed_call_name(stack)
+    location = innermost_user_location(stack)
     recent_ops = recorder.log.ops[-_MAX_COMM_OPS_SEARCHED:]
     wait = recorder.waits.get("")
     if wait is not None and wait.reason != "sleep":
@@ -157,28 +159,21 @@ def inspect_rank(recorder: RankLogRecorder, thread_id: int) -> Heartbeat:
 def _thread_blocking_shutdown() -> threading.Thread | None:
     """Return a non-daemon thread that is blocking interpreter shutdown, or None."""
     main = threading.main_thread()
-    frame = sys._current_frames().get(main.ident or 0)
-    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != ("threading", "_shutdown"):
-        frame = frame.f_back
-    others = (thread for thread in threading.enumerate() if thread is not main and not thread.daemon)
-    return None if frame is None else next(others, None)
+    stack = thread_stacks().get(main.ident or 0, [])
+    if not any((os.path.basename(filename), name) == ("threading.py", "_shutdown") for filename, _, name in stack):
+        return None
+    return next((thread for thread in threading.enumerate() if thread is not main and not thread.daemon), None)
 
 
-def _thread_source_location(thread: int) -> tuple[str, str]:
-    """Return a thread's `torch.distributed` call and source location, without keeping its frame."""
-    frame = sys._current_frames().get(thread)
-    return _distributed_call_name(frame), innermost_user_location(frame)
-
-
-def _distributed_call_name(frame: FrameType | None) -> str:
+def _distributed_call_name(stack: Sequence[SourceLocation]) -> str:
     """Return the outermost `torch.distributed` function below user code on the stack, or ""."""
-    name = ""
-    while frame is not None and not is_user_file(frame.f_code.co_filename):
-        module = frame.f_globals.get("__name__", "")
-        if module.startswith("torch.distributed.") and not module.startswith(_WRAPPER_MODULES):
-            name = frame.f_code.co_name
-        frame = frame.f_back
-    return name
+    outermost = ""
+    for filename, _, name in reversed(stack):
+        if is_user_file(filename):
+            break
+        if is_torch_file(filename, "distributed/") and not is_torch_file(filename, *_WRAPPER_FILES):
+            outermost = name
+    return outermost
 
 
 def _describe_operation(kind: str, key: OpKey | None) -> str:

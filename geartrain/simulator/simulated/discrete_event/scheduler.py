@@ -14,14 +14,19 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import heapq
+import sys
 import threading
+import traceback
 from collections.abc import Callable
 from math import inf
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakMethod
 
 from geartrain.common.errors import GeartrainError
 from geartrain.common.progress import progress_count
+from geartrain.common.usercode.stack_frames import SourceLocation, source_locations
+from geartrain.common.usercode.thread_stacks import thread_stacks
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT, POLL_SECONDS, Deadline
 from geartrain.simulator.simulated.discrete_event.network import FluidNetwork
 
@@ -115,6 +120,8 @@ class SimThread:
         "name",
         "now",
         "os_thread",
+        "parked_frame",
+        "parked_frame_lock",
         "polls",
         "polls_at_last_read",
         "rank",
@@ -134,6 +141,8 @@ class SimThread:
         self.now = self.host_time = 0.0
         self.lock = threading.Lock()
         self.lock.acquire()
+        self.parked_frame: FrameType | None = None
+        self.parked_frame_lock = threading.Lock()
         self.wake_token = 0
         self.calls = 0
         self.polls = 0  # unsuccessful polls since it last computed or waited
@@ -148,6 +157,14 @@ class SimThread:
         self.state: Any = None
         self.tape: RankTape | None = None
         self.os_thread: threading.Thread
+
+    def stack(self) -> list[SourceLocation]:
+        """Return where the thread is, innermost last. Any thread may call this."""
+        # A simulation can have more threads than `thread_stacks` lists. The lock keeps a parked one from returning.
+        with self.parked_frame_lock:
+            if self.parked_frame is not None:
+                return source_locations(traceback.walk_stack(self.parked_frame))[::-1]
+        return thread_stacks().get(self.os_thread.ident or 0, [])
 
     def __repr__(self) -> str:
         return f"rank {self.rank}" + (f" background task {self.name}" if self.name else "")
@@ -542,9 +559,14 @@ class Scheduler:
         if next_thread is current:
             current.wake_token += 1
             return
-        if next_thread is not None:
-            self._resume_thread(next_thread)
-        current.lock.acquire()
+        current.parked_frame = sys._getframe()
+        try:
+            if next_thread is not None:
+                self._resume_thread(next_thread)
+            current.lock.acquire()
+        finally:
+            with current.parked_frame_lock:
+                current.parked_frame = None
         self._join_exiting_thread()
         if self.stopping:
             raise SimulationStopped
