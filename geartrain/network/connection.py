@@ -1,10 +1,12 @@
-"""Connections to the server that replace themselves when they break, and the threads that run them."""
+"""TLS connections to the server that replace themselves when they break, and the threads that run them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
+import socket
+import ssl
 import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping
@@ -14,9 +16,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 import nats.errors
+from nats.aio.client import Client
 from nats.aio.msg import Msg
 
-from geartrain.network.invite import Invite, InviteRejectedError, InviteRevokedError, ServerConnection, connect
+from geartrain.common.errors import ConfigurationError
+from geartrain.network.invite import INVITE_HINT, SERVER_NAME, Invite, certificate_fingerprint
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +35,20 @@ _MAX_PENDING_MESSAGES = 2**15
 _STOP_SECONDS = 5.0
 
 T = TypeVar("T")
+
+# A short limit for the first packets keeps TCP's exponential backoff from delaying a reconnect after an outage.
+_CONNECT_SECONDS = 5
+
+# The way in which nats-py starts TLS makes asyncio log this harmless warning whenever a server closes a connection.
+logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_received()" not in str(record.msg))
+
+
+class InviteRejectedError(ConfigurationError):
+    """Raised when a server refuses an invite's credentials, or lacks the certificate that the invite pins."""
+
+
+class InviteRevokedError(InviteRejectedError):
+    """Raised when the right server refuses an invite's credentials, so that trying again cannot help."""
 
 
 def subject(user: str, *tokens: object) -> str:
@@ -51,6 +69,90 @@ def subject(user: str, *tokens: object) -> str:
     The subjects of heartbeats and jobs never change, or different releases could not tell each other their versions.
     """
     return ".".join(["geartrain", user, *map(str, tokens)])
+
+
+class ServerConnection(Client):
+    """A NATS connection that can be closed while the network is down."""
+
+    async def abort(self) -> None:
+        """Close at once and discard unsent data. `close` would wait for the server to read it."""
+        transport: Any = self._transport
+        if transport:
+            with suppress(OSError):  # closing is not enough if a forked data loader has inherited the socket
+                transport._bare_io_writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+            transport._bare_io_writer.transport.abort()
+        self._transport = None
+        await self.close()
+
+
+async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConnection:
+    """Connect to the invite's server. The connection does not reconnect by itself.
+
+    Args:
+        name: Identifies the connection in the server's log.
+        echo: Whether its subscriptions also receive its own messages.
+
+    Raises:
+        InviteRejectedError: If the server has other credentials or another certificate.
+        ConnectionError: If it cannot be reached.
+    """
+    address = invite.address
+    connection = ServerConnection()
+    connecting = True
+
+    async def on_error(error: Exception) -> None:
+        if connecting:
+            raise error  # nats-py would retry, and then report only that no server is available
+
+    try:
+        await connection.connect(
+            f"tls://{address}",
+            name=name,
+            tls=_pinning_context(invite.fingerprint),
+            tls_hostname=SERVER_NAME,
+            user=invite.user,
+            password=invite.token,
+            no_echo=not echo,
+            allow_reconnect=False,
+            connect_timeout=_CONNECT_SECONDS,
+            pending_size=0,  # publishing never waits; callers bound the bytes in flight
+            error_cb=on_error,
+        )
+        if not connection.is_connected:
+            raise ConnectionError("it closed the connection")
+        connecting = False
+    except (ssl.SSLCertVerificationError, nats.errors.SecureConnWantedError) as error:
+        raise InviteRejectedError(
+            f"the server at {address} is not the one that the invite pins\n{INVITE_HINT}"
+        ) from error
+    except (OSError, ValueError, nats.errors.Error) as error:
+        if "authorization violation" in str(error).lower():
+            raise InviteRevokedError(
+                f"the server at {address} refused the invite of {invite.user}; it may have been revoked\n"
+                f"  get a new one with `geartrain invite {invite.user}` on the server's machine"
+            ) from None
+        raise ConnectionError(f"cannot reach the server at {address}: {str(error) or 'no answer'}") from error
+    finally:
+        if connecting:
+            connecting = False
+            await connection.abort()
+    return connection
+
+
+def _pinning_context(fingerprint: str) -> ssl.SSLContext:
+    """Return a context whose handshake fails, before anything is sent, unless the server has this certificate."""
+
+    class PinnedConnection(ssl.SSLObject):
+        def do_handshake(self) -> None:
+            super().do_handshake()
+            if certificate_fingerprint(self.getpeercert(binary_form=True) or b"") != fingerprint:
+                raise ssl.SSLCertVerificationError("the certificate has another fingerprint")
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # no authority is trusted. The server still proves that it has the key.
+    context.sslobject_class = PinnedConnection
+    return context
 
 
 class EventLoopThread:

@@ -88,8 +88,8 @@ def _repeat(worker: int, updates: socket.socket, invite: str, subject: str, dead
 
     import asyncio
 
-    from geartrain.network.connection import NETWORK_ERRORS
-    from geartrain.network.invite import Invite, InviteRejectedError, connect
+    from geartrain.network.connection import NETWORK_ERRORS, InviteRejectedError, connect
+    from geartrain.network.invite import Invite
 
     async def publish() -> None:
         connection = await connect(Invite.parse(invite), name="heartbeats of a blocked worker")

@@ -1,21 +1,15 @@
-"""The invite, a one-line secret that admits a machine to a pool, and the TLS connections that it opens."""
+"""The invite, a one-line secret that admits a machine to a pool."""
 
 from __future__ import annotations
 
 import base64
 import hashlib
-import logging
 import os
 import re
 import socket
-import ssl
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
-
-import nats.errors
-from nats.aio.client import Client
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
@@ -37,21 +31,7 @@ _FINGERPRINT_BYTES = 18
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
 # Text and not packed bytes, because that is how `redact_invites` recognizes even a part of an invite.
 _FIELDS = re.compile(r"(\S+) (\S+) ([LH])([0-9]{1,6}) (\S+) (\S{24})")
-_HINT = "  use the whole line that `geartrain invite` printed, or a file that contains it"
-
-# A short limit for the first packets keeps TCP's exponential backoff from delaying a reconnect after an outage.
-_CONNECT_SECONDS = 5
-
-# The way in which nats-py starts TLS makes asyncio log this harmless warning whenever a server closes a connection.
-logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_received()" not in str(record.msg))
-
-
-class InviteRejectedError(ConfigurationError):
-    """Raised when a server refuses an invite's credentials, or lacks the certificate that the invite pins."""
-
-
-class InviteRevokedError(InviteRejectedError):
-    """Raised when the right server refuses an invite's credentials, so that trying again cannot help."""
+INVITE_HINT = "  use the whole line that `geartrain invite` printed, or a file that contains it"
 
 
 @dataclass(frozen=True)
@@ -115,7 +95,7 @@ class Invite:
             with suppress(ValueError):
                 fields = _FIELDS.fullmatch(base64.urlsafe_b64decode(line.removeprefix(INVITE_PREFIX) + "==").decode())
         if fields is None:
-            raise ConfigurationError(f"the invite is incomplete or damaged\n{_HINT}")
+            raise ConfigurationError(f"the invite is incomplete or damaged\n{INVITE_HINT}")
         address, user, role, min_nodes, token, fingerprint = fields.groups()
         return cls(address, fingerprint, user, token, can_launch=role == "L", min_nodes=int(min_nodes))
 
@@ -130,7 +110,7 @@ class Invite:
                 line = file.read(_MAX_INVITE_BYTES)
         except OSError as error:
             path = redact_invites(text)  # it may be an invite that has lost its beginning
-            raise ConfigurationError(f"cannot read the invite {path}: {error.strerror}\n{_HINT}") from None
+            raise ConfigurationError(f"cannot read the invite {path}: {error.strerror}\n{INVITE_HINT}") from None
         return cls.parse(line)
 
     def write(self, path: str | os.PathLike[str]) -> None:
@@ -149,22 +129,6 @@ def certificate_fingerprint(certificate: bytes) -> str:
     return base64.urlsafe_b64encode(hashlib.sha256(certificate).digest()[:_FINGERPRINT_BYTES]).decode()
 
 
-def _pinning_context(fingerprint: str) -> ssl.SSLContext:
-    """Return a context whose handshake fails, before anything is sent, unless the server has this certificate."""
-
-    class PinnedConnection(ssl.SSLObject):
-        def do_handshake(self) -> None:
-            super().do_handshake()
-            if certificate_fingerprint(self.getpeercert(binary_form=True) or b"") != fingerprint:
-                raise ssl.SSLCertVerificationError("the certificate has another fingerprint")
-
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # no authority is trusted. The server still proves that it has the key.
-    context.sslobject_class = PinnedConnection
-    return context
-
-
 def split_address(address: str) -> tuple[str, int]:
     """Return the parts of `HOST:PORT`. An IPv6 address keeps its brackets. Raises `ConfigurationError`."""
     match = _ADDRESS.fullmatch(address)
@@ -172,69 +136,3 @@ def split_address(address: str) -> tuple[str, int]:
         shown = re.sub(r".*@", "...@", address)  # a NATS URL can contain a password
         raise ConfigurationError(f"invalid server address {shown!r}; expected HOST:PORT, such as vm.example.org:4333")
     return match["host"], int(match["port"])
-
-
-class ServerConnection(Client):
-    """A NATS connection that can be closed while the network is down."""
-
-    async def abort(self) -> None:
-        """Close at once and discard unsent data. `close` would wait for the server to read it."""
-        transport: Any = self._transport
-        if transport:
-            with suppress(OSError):  # closing is not enough if a forked data loader has inherited the socket
-                transport._bare_io_writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
-            transport._bare_io_writer.transport.abort()
-        self._transport = None
-        await self.close()
-
-
-async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConnection:
-    """Connect to the invite's server. The connection does not reconnect by itself.
-
-    Args:
-        name: Identifies the connection in the server's log.
-        echo: Whether its subscriptions also receive its own messages.
-
-    Raises:
-        InviteRejectedError: If the server has other credentials or another certificate.
-        ConnectionError: If it cannot be reached.
-    """
-    address = invite.address
-    connection = ServerConnection()
-    connecting = True
-
-    async def on_error(error: Exception) -> None:
-        if connecting:
-            raise error  # nats-py would retry, and then report only that no server is available
-
-    try:
-        await connection.connect(
-            f"tls://{address}",
-            name=name,
-            tls=_pinning_context(invite.fingerprint),
-            tls_hostname=SERVER_NAME,
-            user=invite.user,
-            password=invite.token,
-            no_echo=not echo,
-            allow_reconnect=False,
-            connect_timeout=_CONNECT_SECONDS,
-            pending_size=0,  # publishing never waits; callers bound the bytes in flight
-            error_cb=on_error,
-        )
-        if not connection.is_connected:
-            raise ConnectionError("it closed the connection")
-        connecting = False
-    except (ssl.SSLCertVerificationError, nats.errors.SecureConnWantedError) as error:
-        raise InviteRejectedError(f"the server at {address} is not the one that the invite pins\n{_HINT}") from error
-    except (OSError, ValueError, nats.errors.Error) as error:
-        if "authorization violation" in str(error).lower():
-            raise InviteRevokedError(
-                f"the server at {address} refused the invite of {invite.user}; it may have been revoked\n"
-                f"  get a new one with `geartrain invite {invite.user}` on the server's machine"
-            ) from None
-        raise ConnectionError(f"cannot reach the server at {address}: {str(error) or 'no answer'}") from error
-    finally:
-        if connecting:
-            connecting = False
-            await connection.abort()
-    return connection

@@ -22,8 +22,8 @@ from geartrain.common.number_format import format_duration
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
 from geartrain.elastic.presence import MachineReport
-from geartrain.network.connection import PersistentConnection, subject
-from geartrain.network.invite import Invite, InviteRevokedError
+from geartrain.network.connection import InviteRevokedError, PersistentConnection, subject
+from geartrain.network.invite import Invite
 from geartrain.pool.environment import RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileCache, remove_unused, unpack
 from geartrain.pool.messages import JobOffer, Manifest

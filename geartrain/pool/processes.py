@@ -21,7 +21,7 @@ import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.elastic.protocol import random_id
-from geartrain.pool.server import run_when_orphaned
+from geartrain.pool.orphans import run_when_orphaned
 from geartrain.runtime.launch.launcher_env import make_torchrun_env
 
 _OWNER_VARIABLE = "GEARTRAIN_SCRIPT_ID"  # marks all descendants, also those that leave the process group

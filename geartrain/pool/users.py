@@ -1,14 +1,20 @@
-"""What a pool's server keeps: its address, a TLS key with a self-signed certificate, and a token for each user."""
+"""The users of a pool with their tokens and rights, and the server's address, TLS key and self-signed certificate."""
 
 from __future__ import annotations
 
 import secrets
 import ssl
+from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, ValidationError
 
-from geartrain.network.invite import OWNER, SERVER_NAME, certificate_fingerprint
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.output_files import write_private_file
+from geartrain.network.connection import subject
+from geartrain.network.invite import OWNER, SERVER_NAME, Invite, certificate_fingerprint
+from geartrain.pool.addresses import own_ip_address
 
 # Neither a node's wrong clock nor an expiry may end a job.
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)
@@ -42,6 +48,35 @@ class Credentials(BaseModel):
     def fingerprint(self) -> str:
         """See `Invite.fingerprint`."""
         return certificate_fingerprint(ssl.PEM_cert_to_DER_cert(self.certificate))
+
+    def invite_of(self, name: str) -> Invite:
+        """Return the invite of a user."""
+        user = self.users[name]
+        address = f"{self.host or own_ip_address()}:{self.port}"
+        return Invite(address, self.fingerprint, name, user.token, can_launch=user.can_launch)
+
+    def permissions_of(self, name: str) -> dict[str, list[str]]:
+        """Return the subjects that a user may use; see `subject`. Nobody can speak in the name of another."""
+        if self.users[name].can_launch:
+            publish = [subject(name, ">")]
+        else:
+            publish = [subject(name, kind, ">") for kind in ("node", "chunks", "request")]
+            publish.append(subject(name, "machine", name))
+        return {"publish": publish, "subscribe": [subject(">")]}
+
+
+def load_credentials(path: Path) -> Credentials:
+    """Read what `save_credentials` has written. Raises `ConfigurationError` if the file is damaged."""
+    with suppress(ValidationError):  # it quotes its input, so it must not be chained
+        return Credentials.model_validate_json(path.read_bytes())
+    raise ConfigurationError(
+        "{} is damaged\n  restore it, or delete {} and invite all machines again", path, path.parent.parent
+    )
+
+
+def save_credentials(credentials: Credentials, path: Path) -> None:
+    """Atomically write the credentials to a file that only this user can read."""
+    write_private_file(path, credentials.model_dump_json())
 
 
 def create_credentials() -> Credentials:

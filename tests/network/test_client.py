@@ -18,8 +18,7 @@ import pytest
 from benchmarks.common import wan as wan_module
 from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
 from geartrain.network.client import MAX_HEARTBEAT_BYTES, Client
-from geartrain.network.connection import subject
-from geartrain.network.invite import InviteRejectedError, connect
+from geartrain.network.connection import InviteRejectedError, connect, subject
 from geartrain.pool.server import serve
 from tests.job_server import require_nats_server, start_server
 

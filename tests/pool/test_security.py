@@ -24,8 +24,8 @@ from geartrain.common.redaction import redact_invites
 from geartrain.elastic.state_transfer import PackedState, receive_state
 from geartrain.network.channel import wire_id
 from geartrain.network.chunks import ChunkHeader, FrameKind
-from geartrain.network.connection import subject
-from geartrain.network.invite import InviteRejectedError, InviteRevokedError, connect, split_address
+from geartrain.network.connection import InviteRejectedError, InviteRevokedError, connect, subject
+from geartrain.network.invite import split_address
 from geartrain.pool.users import create_credentials
 from geartrain.trainer.run.config import TrainConfig
 from tests.network.test_client import heard, join, on_raw_connection, wait_until

@@ -20,9 +20,10 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.network.invite import connect, split_address
+from geartrain.network.connection import connect
+from geartrain.network.invite import split_address
 from geartrain.pool import nats_program
-from geartrain.pool import server as server_module
+from geartrain.pool.addresses import listening_interface
 from tests.job_server import require_nats_server, start_server
 
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None; from geartrain.cli.main import main; main()"
@@ -133,7 +134,7 @@ def test_invalid_address_is_refused(install_program, tmp_path, address):
     [("localhost", "127.0.0.1"), ("127.0.0.1", "127.0.0.1"), ("203.0.113.7", "0.0.0.0"), ("vm.example.org", "0.0.0.0")],
 )
 def test_listening_interface(host, interface):
-    assert server_module._listening_interface(host) == interface
+    assert listening_interface(host) == interface
 
 
 def test_used_port_is_refused(install_program, tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import traceback
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Literal
 
@@ -19,7 +20,8 @@ from geartrain.common.errors import RunError
 from geartrain.common.resource_limits import available_cores
 from geartrain.common.units import format_bandwidth, format_memory, format_time
 from geartrain.network.invite import Invite
-from geartrain.pool.link_probe import probe_server_link
+from geartrain.network.probe import probe_server_link
+from geartrain.pool.status import JobObserver
 
 Outcome = Literal["passed", "failed", "not checked", "skipped"]
 """A check is "skipped" if it needs an invite or a program that is absent. That does not affect the verdict."""
@@ -104,6 +106,8 @@ def check_codecs(device: torch.device) -> str:
 
 def check_link(invite: Invite) -> str:
     """Check that this machine can exchange data through the job's server."""
+    with closing(JobObserver(invite)) as observer:
+        observer.read()  # says why the server cannot be used
     link = probe_server_link(invite)
     return f"{format_bandwidth(link.bandwidth)} through the server, round trip {format_time(link.round_trip)}"
 

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
+import secrets
 import statistics
 import time
 from contextlib import closing
 from dataclasses import dataclass
 
 from geartrain.common.errors import RunError
-from geartrain.elastic.protocol import random_id
 from geartrain.network.channel import Channel
 from geartrain.network.client import Client
 from geartrain.network.invite import Invite
-from geartrain.pool.status import JobObserver
 
 _NUM_PINGS = 7
 _FIRST_MESSAGE_BYTES = 2**16
@@ -39,13 +38,9 @@ def probe_server_link(invite: Invite) -> ServerLinkMeasurement:
     """Send up to 32 MiB to the server and back, in the same way as a node sends tensors.
 
     Raises:
-        ConfigurationError: If the server rejects the invite.
-        RunError: If the server cannot be reached, or a message does not arrive intact.
+        RunError: If a message does not arrive intact. The error assumes that the server has accepted the invite.
     """
-    with closing(JobObserver(invite)) as observer:
-        observer.read()
-
-    addresses = [random_id(), random_id()]
+    addresses = [secrets.token_hex(8), secrets.token_hex(8)]
     with (
         closing(Client(invite, addresses[0], "worker")) as first,
         closing(Client(invite, addresses[1], "worker")) as second,
