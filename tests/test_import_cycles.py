@@ -1,6 +1,9 @@
 """No files import each other in a circle, and no package imports from a layer above it.
 
 Unlike the contracts in pyproject.toml, these tests also count the imports under `TYPE_CHECKING`.
+
+import-linter skips those for all contracts or for none, and the one that keeps PyTorch out of the cost models needs
+them skipped.
 """
 
 import tomllib

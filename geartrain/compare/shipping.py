@@ -1,4 +1,8 @@
-"""Carries a comparison, the user's code and the runs' files between machines that share no file system."""
+"""Carries a comparison, the user's code and the runs' files between machines that share no file system.
+
+An `Executor` cannot stop a call, which would write on after Ctrl-C, so its workers never write into the comparison's
+folder. Modules travel as source, since pickling them by value fails for much that a file may hold.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,9 @@ strategy. Papers and users subclass that kind next to their strategy:
 
 The training library cannot import the tools, so its strategies are listed in the tool's `entry_points.toml` instead.
 Their descriptions are imported on first use.
+
+`functools.singledispatch` would import all descriptions in advance, and its table would not follow a notebook's class
+to another process.
 """
 
 from __future__ import annotations

@@ -117,6 +117,7 @@ def configured_codec(
     """
     codec = _find(choice, CODECS)
     if choice == "int4" and not rotates:
+        # Changes of weights keep plain rounding, with which the leaderboard was recorded; so does error feedback.
         codec = UNROTATED_INT4
     for key, value in settings.items():
         if _has_setting(codec, key):

@@ -1,6 +1,9 @@
 """The preflight check: two checks of `geartrain.check_strategies`, which `train` runs for a few steps first.
 
 They run in a child process, so that they cannot change the task's variables, or fail or hang the training.
+
+Its runs share one copy of the task, so a counter outside the model carries over. The plain loop therefore runs twice,
+and a difference between the two is reported as such.
 """
 
 from __future__ import annotations

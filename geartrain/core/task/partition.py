@@ -1,4 +1,7 @@
-"""Partitions, which give each client a fixed part of a dataset."""
+"""Partitions, which give each client a fixed part of a dataset.
+
+The built-in ones make equally large parts, so that no worker is empty, and batch weights and epochs keep their meaning.
+"""
 
 from __future__ import annotations
 

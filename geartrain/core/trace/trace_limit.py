@@ -1,4 +1,8 @@
-"""The limit on the trace of a long training. Past it, a rank logs only its steps, with their losses."""
+"""The limit on the trace of a long training. Past it, a rank logs only its steps, with their losses.
+
+A rank cannot summarize its own trace, because waits follow from the logs of all ranks. Keeping the first part, and not
+the last, lets checkpoints append to their saved logs.
+"""
 
 from __future__ import annotations
 

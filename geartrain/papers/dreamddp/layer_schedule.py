@@ -8,6 +8,9 @@ Layers are numbered in the order in which backward reaches them. Layer l can be 
     wait  = max(0, end of its last layer - ready[-1])
 
 Source of the search and of the filling: Tang and others, 2025, arXiv 2502.11058, and the authors' code.
+
+The times of all-reduces are interpolated between measurements. Backends choose their algorithm by size, so no single
+latency fits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The protocol for claims about learning: an experiment as data, and the one function that trains it."""
+"""The protocol for claims about learning: an experiment as data, and the one function that trains it.
+
+A claim about time gets equal time, in schedules that double. A method cannot just continue, because its learning rate
+has decayed, and one long schedule would delay the decay. Claims about step time or epochs keep equal samples, or cheap
+steps would count twice.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Processes come from a server that has already loaded PyTorch, so only the first run of a program pays for that. Measured
 on two slow cores, two ranks: 2.4 s for the first run, 0.2 s for each later one, against 3.2 s for every run without it;
 what the first step of an optimizer loads is another 1.5 s, which the server has paid too.
+
+torchelastic's agent is no alternative: it stops ranks with SIGTERM, on which ours save a checkpoint.
 """
 
 from __future__ import annotations

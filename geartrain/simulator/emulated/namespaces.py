@@ -126,7 +126,10 @@ def _configure_netns(route: IPRoute) -> None:
 
 
 def limit_receive_buffer(max_bytes: int) -> None:
-    """Cap the TCP receive buffer of each connection in the current namespace at `max_bytes`."""
+    """Cap the TCP receive buffer of each connection in the current namespace at `max_bytes`.
+
+    Unlimited buffers delay acknowledgments behind a slow link, and dropping packets would measure TCP's timers.
+    """
     sysctl = _sysctl_path("tcp_rmem")
     min_bytes, default_bytes, current_max = map(int, sysctl.read_text().split())
     max_bytes = min(max_bytes, current_max)

@@ -1,4 +1,7 @@
-"""Fits the default pipeline stages of a real training into the memory that its workers have available."""
+"""Fits the default pipeline stages of a real training into the memory that its workers have available.
+
+It takes the most balanced split that fits. Balancing memory instead would slow down pipelines that fit anyway.
+"""
 
 from __future__ import annotations
 

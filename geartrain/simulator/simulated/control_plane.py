@@ -1,4 +1,7 @@
-"""Coordination of simulated ranks outside their process groups, through a shared log in virtual time order."""
+"""Coordination of simulated ranks outside their process groups, through a shared log in virtual time order.
+
+All ranks share one `LogSummary`. If each read every message, a barrier would cost the square of the ranks.
+"""
 
 from __future__ import annotations
 

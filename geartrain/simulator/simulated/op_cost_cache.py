@@ -3,6 +3,8 @@
 For small models, intercepting an operator in Python takes longer than running it. Code is recorded under a key that
 determines its operators, and later runs without interception. A forward pass has no such key, since it is the user's
 code. It is always intercepted, and its trace is the key of its backward pass.
+
+Comparing only the first steps, or trusting a promise of a static graph, would miss a branch that changes later.
 """
 
 from __future__ import annotations

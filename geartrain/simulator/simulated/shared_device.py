@@ -1,4 +1,7 @@
-"""The device that a simulated worker shares with its colocated servers and background tasks."""
+"""The device that a simulated worker shares with its colocated servers and background tasks.
+
+A server preempts its worker, since waiting for the backward pass would also take away the overlap of its replies.
+"""
 
 from __future__ import annotations
 

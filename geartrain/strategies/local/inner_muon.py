@@ -1,4 +1,7 @@
-"""Replaces the optimizer of a task with `MuonWithAdamW`, for DiLoCo's option `inner_optimizer`."""
+"""Replaces the optimizer of a task with `MuonWithAdamW`, for DiLoCo's option `inner_optimizer`.
+
+Optimizers belong to tasks, but a comparison has one task, and DiLoCo with AdamW and with Muon must fit in one table.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ data of a slow worker counts less. FedNova (Wang and others, 2020, arXiv 2007.07
     delta = tau * sum_i p_i * delta_i / tau_i,    tau = sum_i p_i * tau_i
 
 Differs from the paper: tau is at most 1.5 times the harmonic mean of the steps, and momentum is not corrected for.
+
+It applies only where data has owners. On shared data, it would just amplify a slow worker's noise.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Reads the records of text, JSON and Parquet files."""
+"""Reads the records of text, JSON and Parquet files.
+
+JSON is read with Python's parser. The reader of `datasets` turns strings that look like dates into timestamps, and
+rounds numbers, so the model would learn other text than the file's.
+"""
 
 from __future__ import annotations
 

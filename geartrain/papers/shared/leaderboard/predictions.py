@@ -1,4 +1,8 @@
-"""Predicts the step time of an exact method with its best options."""
+"""Predicts the step time of an exact method with its best options.
+
+All methods use the backend's collectives, since a hierarchical all-reduce for DDP alone would hide the gains of the
+scheduling methods.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Where the network cannot change what is learned, the time is the steps to the target times the step time. One training
 then serves all networks, and for exact methods also all methods.
+
+The exact steps are recorded, since another processor would take other steps to the target. A cell appears only once its
+tuning has finished, because a partly tuned method would look worse than it is.
 """
 
 from __future__ import annotations

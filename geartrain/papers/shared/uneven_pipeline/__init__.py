@@ -1,1 +1,4 @@
-"""Pipelines whose stages have different numbers of replicas."""
+"""Pipelines whose stages have different numbers of replicas.
+
+PyTorch's pipelines do not allow that, so these have their own executor.
+"""
