@@ -11,7 +11,7 @@ from typer.core import TyperCommand
 
 from geartrain.cli.flags import VerboseFlag
 from geartrain.cli.help_layout import format_command_help
-from geartrain.cli.startup import import_with_gc_paused
+from geartrain.cli.startup import import_at_startup
 from geartrain.common.logs import log_to_stderr
 
 
@@ -25,7 +25,7 @@ class Command(TyperCommand):
     def invoke(self, ctx: Any) -> Any:
         with log_to_stderr(ctx.params.pop("verbose")):
             if self.name != "list":  # which is over before the checks would be imported
-                import_with_gc_paused("geartrain.cli.argument_checks")
+                import_at_startup("geartrain.cli.argument_checks")
                 from geartrain.cli.argument_checks import check_arguments
 
                 check_arguments(ctx.params)

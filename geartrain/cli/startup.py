@@ -1,8 +1,10 @@
-"""Keeps Python's garbage collector from slowing down the start of a command."""
+"""The imports at the start of a command: they run without garbage collection, and Ctrl-C ends them at once."""
 
 import atexit
 import gc
+import signal
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
@@ -29,13 +31,26 @@ def _unfreeze_for_triton() -> None:
         gc.unfreeze()
 
 
-def import_with_gc_paused(module: str) -> None:
-    """Import a module, as `long_lived_objects`."""
+@contextmanager
+def sigint_ends_process() -> Iterator[None]:
+    """Give SIGINT its default action, in a block before which the command has done no work.
+
+    Libraries swallow a `KeyboardInterrupt` in their optional imports, and the native code of PyTorch and NumPy does not
+    survive one. A signal that is ignored, as in a shell's background job, stays so.
+    """
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield
+        return
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def import_at_startup(module: str) -> None:
+    """Import a slow module, before the command has done anything that it would have to save or clean up."""
     if module not in sys.modules:
-        with long_lived_objects():
+        with sigint_ends_process(), long_lived_objects():
             import_module(module)
-
-
-def import_torch_with_gc_paused() -> None:
-    """Import PyTorch, for a command that always needs it."""
-    import_with_gc_paused("torch")

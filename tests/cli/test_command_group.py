@@ -95,49 +95,31 @@ def test_ctrl_c_while_modules_are_loaded(seconds):
         except subprocess.TimeoutExpired:
             os.killpg(program.pid, signal.SIGKILL)  # or it would train beside all later tests
             raise
-    assert program.returncode == 130, err
-    # A fast machine has already started the first run, which then reports that it stopped.
-    assert "Traceback" not in err and ("interrupted" in err or "stopped after" in err)
+    # A shell shows both as 130. A fast machine has already started the first run, which then reports that it stopped.
+    assert program.returncode in (-signal.SIGINT, 130), err
+    assert "Traceback" not in err
 
 
-def test_ctrl_c_that_a_native_module_would_swallow():
-    program = """
-import contextlib, signal, sys, types
-from geartrain.cli import main as cli
+@pytest.mark.parametrize(
+    ("handler", "module", "expected"),
+    [
+        ("default_int_handler", "swallows", (-signal.SIGINT, "")),
+        ("default_int_handler", "colorsys", (0, "saved\n")),
+        ("SIG_IGN", "swallows", (0, "")),
+    ],
+)
+def test_ctrl_c_ends_an_import_at_once_and_lets_later_work_be_saved(tmp_path, handler, module, expected):
+    (tmp_path / "swallows.py").write_text("import signal\ntry: signal.raise_signal(signal.SIGINT)\nexcept: pass\n")
+    program = f"""
+import signal
+from geartrain.cli.startup import import_at_startup
 
-def load(words):
-    sys.modules["numpy"] = types.ModuleType("numpy")
-    sys.modules["numpy"].__spec__ = types.SimpleNamespace(_initializing=True)
-    with contextlib.suppress(KeyboardInterrupt):
-        signal.raise_signal(signal.SIGINT)
-
-cli._run_command = load
-cli.main([])
-"""
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stderr) == (130, "interrupted\n")
-
-
-@pytest.mark.parametrize("handler", ["pass", "raise"])
-def test_ctrl_c_in_the_import_of_a_library_arrives_once(tmp_path, handler):
-    library = f"import signal\ntry:\n    signal.raise_signal(signal.SIGINT)\nexcept:\n    {handler}\n"
-    (tmp_path / "library.py").write_text(library)
-    program = """
-import importlib, signal, time
-from geartrain.cli import main as cli
-
-def run(words):
-    try:
-        importlib.import_module("library")
-        time.sleep(30)
-    except KeyboardInterrupt:
-        time.sleep(2 * cli._UNWIND_SECONDS)  # a second Ctrl-C would end this saving
-        print("saved")
-        raise
-
-signal.signal(signal.SIGINT, signal.default_int_handler)
-cli._run_command = run
-cli.main([])
+signal.signal(signal.SIGINT, signal.{handler})
+import_at_startup("{module}")
+try:
+    signal.raise_signal(signal.SIGINT)
+except KeyboardInterrupt:
+    print("saved")
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=20, cwd=tmp_path)
-    assert (done.returncode, done.stdout) == (130, "saved\n")
+    assert (done.returncode, done.stdout) == expected, done.stderr

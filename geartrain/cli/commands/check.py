@@ -9,7 +9,7 @@ import typer
 from geartrain.cli.command import CommandSpec
 from geartrain.cli.flags import JsonFlag, TimeoutFlag, drop_unset
 from geartrain.cli.output import output_to_stderr, print_result
-from geartrain.cli.startup import import_torch_with_gc_paused
+from geartrain.cli.startup import import_at_startup
 
 HELP_EPILOG = "Examples:\n\ngeartrain check --task my_task.py:task --strategies ddp,fsdp,pipeline"
 
@@ -42,7 +42,7 @@ def check(
 
     Exit code 1 for an error or an incomplete check, 2 if the request is invalid.
     """
-    import_torch_with_gc_paused()
+    import_at_startup("geartrain.compare.conformance.check")
     from geartrain.compare.conformance.check import check_strategies
 
     options = drop_unset(task=task, strategies=strategies, workers=workers, batch=batch)

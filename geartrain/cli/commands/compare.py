@@ -26,6 +26,7 @@ from geartrain.cli.flags import (
 from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
 from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.cli.search import search_from_flags, show_search
+from geartrain.cli.startup import import_at_startup
 from geartrain.cli.world_sizes import parse_batch_sizes, parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.usercode.trust_policy import allow_code_from_data_files
@@ -205,9 +206,7 @@ def compare(
 
     Exit code 1 if a run failed (the others continue), 2 if the request is invalid, 130 after Ctrl-C.
     """
-    from geartrain.cli.startup import import_torch_with_gc_paused
-
-    import_torch_with_gc_paused()
+    import_at_startup("geartrain.compare.compare")
     import geartrain as gt
     from geartrain.compare.output_folder import restore_arguments
     from geartrain.compare.search.folder import is_search_folder

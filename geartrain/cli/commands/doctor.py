@@ -21,6 +21,7 @@ from geartrain.cli.output import (
     print_notes,
     print_result,
 )
+from geartrain.cli.startup import import_at_startup
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -69,6 +70,7 @@ def doctor(
     """
     if train:
         reject_flags(context, ("cluster_out", "overwrite"), "the test of training writes no cluster file")
+        import_at_startup("geartrain.cli.doctor.self_test")
         from geartrain.cli.doctor.self_test import SelfTestReport
         from geartrain.runtime.launch.launch import current_launch
 
@@ -83,6 +85,7 @@ def doctor(
 
         raise typer.Exit(run_and_report(command, show, as_json))
     reject_flags(context, ("join", "out"), "only the test of training takes these")
+    import_at_startup("geartrain.cli.doctor.doctor")
     with output_to_stderr():  # older releases of Gloo print a line per connection
         report = geartrain.doctor(cluster_out=cluster_out, overwrite=overwrite, workers=workers, device=device)
     if report is None:  # rank 0 prints it

@@ -19,7 +19,7 @@ from geartrain.cli.flags import (
     reject_flags,
 )
 from geartrain.cli.output import print_notes, print_result, print_warnings_plainly, try_write
-from geartrain.cli.startup import import_with_gc_paused
+from geartrain.cli.startup import import_at_startup
 from geartrain.cli.world_sizes import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 
@@ -145,7 +145,7 @@ def predict(
 
         check_figure_path(plot, overwrite)
 
-    import_with_gc_paused("geartrain.simulator.runs.predict")
+    import_at_startup("geartrain.simulator.runs.predict")
     with print_warnings_plainly():
         predictions = geartrain.predict(**options, simulate=simulate, progress=simulate)
     if measured_step_time is not None and predictions:

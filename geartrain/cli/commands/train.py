@@ -20,6 +20,7 @@ from geartrain.cli.commands.run import train_on_pool
 from geartrain.cli.errors import ARGUMENTS_KEY, reject_engine_under_launcher, run_and_report
 from geartrain.cli.flags import JsonFlag, training_flag
 from geartrain.cli.resume_option import resolve_run_folder
+from geartrain.cli.startup import import_at_startup
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.parts import part_entry_points
 from geartrain.common.storage import exists
@@ -91,8 +92,6 @@ def train(
 
     Exit code 1 if the training failed, 2 if the request is invalid, 75 after SIGTERM or SIGUSR1, 130 after Ctrl-C.
     """
-    from geartrain.cli.startup import import_torch_with_gc_paused
-
     out = options.pop("out")
     layer_groups = options.pop("layer_groups")
     options["checkpoint_every"] = _parse_checkpoint_interval(options["checkpoint_every"])
@@ -105,7 +104,7 @@ def train(
         if options["join"] is not None or options["main"] is not None:
             raise ConfigurationError("--pool makes this machine the main node of its pool; leave out --join and --main")
         raise typer.Exit(train_on_pool(context.meta[ARGUMENTS_KEY]))
-    import_torch_with_gc_paused()
+    import_at_startup("geartrain.trainer.train")
     from geartrain.cli.output import print_json, print_notes, print_text
     from geartrain.core.results.run_result import RunResult
     from geartrain.trainer.run.resume import describe_interruption
