@@ -25,3 +25,8 @@ def same_line(found: str, expected: str, *, rtol: float, atol: float = 0.0) -> b
 def unwrapped(text: str) -> str:
     """Return `text` on one line with single spaces, to find a phrase wherever the output was wrapped."""
     return " ".join(text.replace("\\\n", "").split())
+
+
+def without_table_rows(lines: list[str]) -> list[str]:
+    """Return the lines that are neither a table's rule nor, beyond any label, have a gap between columns."""
+    return [line for line in lines if not re.search(r"──|\S  +\S", line[10:])]

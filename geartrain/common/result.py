@@ -144,7 +144,7 @@ class Result(ABC):
 
 
 def print_display_items(console: Console, parts: Iterable[DisplayItem]) -> None:
-    """Print tables and paragraphs within 80 columns."""
+    """Print tables and paragraphs, wrapped to 80 columns."""
     for part in parts:
         if isinstance(part, Table):
             print_table(console, part)

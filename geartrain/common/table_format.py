@@ -1,22 +1,25 @@
-"""Builds tables and prints them within 80 columns, without truncating any value."""
+"""Builds tables and prints them with Rich, without cutting any value."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
-from itertools import zip_longest
+import re
+from collections.abc import Iterable, Mapping, Sequence
 
+from rich import box
 from rich.console import Console
+from rich.measure import Measurement, measure_renderables
 from rich.table import Table
+from rich.text import Text
 
-from geartrain.common.terminal_text import TERMINAL_WIDTH, wrap_table_cell, wrap_text
+from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters, wrap_text
 from geartrain.common.units import format_time
 
-_COLUMN_GAP = "  "
+_COLUMN_GAP = 2  # the padding, and the box's blank divider
 _MIN_WRAPPED_WIDTH = 18
-_MAX_WIDTH_IN_SPLIT_TABLE = 28
-_MAX_REPEATED_WIDTH = 54
+_WIDTH_IF_NOTHING_FITS = 28
+_UNLIMITED_WIDTH = 1_000_000
+_BETWEEN_OPTIONS = re.compile(r"(?<=[,:+])(?=[A-Za-z])")  # in a strategy, but not in a number like 1,420
+_BREAK = "\x1f"  # Rich wraps only at whitespace, and this is whitespace of no width.
 _TIME_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
 
 
@@ -54,81 +57,43 @@ def build_table(
     return table
 
 
-@dataclass(frozen=True)
-class _TextColumn:
-    """A column as lines of text. The first cell is the header."""
-
-    cells: list[list[str]]
-    is_label: bool
-
-    @cached_property
-    def width(self) -> int:
-        return max(len(line) for cell in self.cells for line in cell)
-
-
 def print_table(console: Console, table: Table) -> None:
-    """Print a table as plain text within 80 columns.
+    """Print a table of plain text, wrapping long cells to fit 80 columns. If that is not enough, the lines are longer.
 
-    Long cells are wrapped. If that is not enough, the remaining columns continue in further tables, each of which
-    repeats the leading left-aligned columns.
+    Rich's own fitting to the terminal would shorten or drop cells, so it gets each column's width and no limit.
     """
-
-    def print_lines(lines: Iterable[str], style: str | None = None) -> None:
-        console.print("\n".join(lines), style=style, markup=False, emoji=False, highlight=False, soft_wrap=True)
-
     if table.title:
-        print_lines([wrap_text(str(table.title))])
+        console.print(wrap_text(str(table.title)), markup=False, emoji=False, highlight=False, soft_wrap=True)
     if not table.columns:
         return
-    for part, columns in enumerate(_split_columns_to_fit_width(table)):
-        if part or table.title:
-            console.print()
-        print_lines(_format_row(columns, 0), "bold")
-        print_lines([("-" if console.options.ascii_only else "─") * _total_width(columns)], "dim")
-        for index, row in enumerate(table.rows, start=1):
-            print_lines(_format_row(columns, index))
-            if row.end_section:
-                console.print()
+    if table.title:
+        console.print()
+    options = console.options.update_width(_UNLIMITED_WIDTH)
+    columns = [[_cell_text(cell) for cell in (column.header, *column.cells)] for column in table.columns]
+    widths = _fit_widths([measure_renderables(console, options, cells) for cells in columns])
+
+    layout = Table(box=box.SIMPLE_HEAD, show_edge=False, padding=(0, 1, 0, 0), pad_edge=False, border_style="dim")
+    for column, cells, width in zip(table.columns, columns, widths, strict=True):
+        layout.add_column(cells[0], justify=column.justify, width=width)
+    for index, row in enumerate(table.rows, start=1):
+        layout.add_row(*(cells[index] for cells in columns), end_section=row.end_section)
+    for segments in console.render_lines(layout, options, pad=False):
+        line = Text.assemble(*((segment.text.replace(_BREAK, ""), segment.style or "") for segment in segments))
+        line.rstrip()
+        console.print(line, soft_wrap=True)
 
 
-def _split_columns_to_fit_width(table: Table) -> list[list[_TextColumn]]:
-    """Split a table that is too wide for the terminal into several, and return the columns of each."""
-    for max_width in range(TERMINAL_WIDTH, _MIN_WRAPPED_WIDTH - 1, -1):
-        columns = _wrap_columns(table, max_width)
-        if _total_width(columns) <= TERMINAL_WIDTH:
-            return [columns]
-    columns = _wrap_columns(table, _MAX_WIDTH_IN_SPLIT_TABLE)
-    num_labels = max(1, next((i for i, column in enumerate(columns) if not column.is_label), 1))
-    repeated = columns[:num_labels]
-    others = columns[num_labels:]
-    each_fits = all(_total_width([*repeated, column]) <= TERMINAL_WIDTH for column in others)
-    if _total_width(repeated) > _MAX_REPEATED_WIDTH or not each_fits:
-        row_numbers = _TextColumn([["#"], *([str(index + 1)] for index in range(table.row_count))], is_label=True)
-        repeated = [row_numbers]
-        others = columns
-    parts = [list(repeated)]
-    for column in others:
-        if _total_width([*parts[-1], column]) > TERMINAL_WIDTH:
-            parts.append(list(repeated))
-        parts[-1].append(column)
-    return parts
+def _cell_text(cell: object) -> Text:
+    """Return a cell as `Text`, which Rich does not read as markup."""
+    return Text(_BETWEEN_OPTIONS.sub(_BREAK, escape_control_characters(str(cell))))
 
 
-def _wrap_columns(table: Table, max_width: int) -> list[_TextColumn]:
-    return [
-        _TextColumn([wrap_table_cell(str(cell), max_width) for cell in (c.header, *c.cells)], c.justify == "left")
-        for c in table.columns
-    ]
+def _fit_widths(columns: Sequence[Measurement]) -> list[int]:
+    """Narrow the widest columns until all fit, but none below its longest word."""
 
+    def widths(limit: int) -> list[int]:
+        return [max(column.minimum, min(column.maximum, limit)) for column in columns]
 
-def _total_width(columns: Sequence[_TextColumn]) -> int:
-    return sum(column.width for column in columns) + len(_COLUMN_GAP) * (len(columns) - 1)
-
-
-def _format_row(columns: Sequence[_TextColumn], index: int) -> Iterator[str]:
-    cells = [column.cells[index] for column in columns]
-    if index == 0:  # headers are aligned at the bottom
-        cells = [[""] * (max(map(len, cells)) - len(cell)) + cell for cell in cells]
-    for line in zip_longest(*cells, fillvalue=""):
-        padded = (t.ljust(c.width) if c.is_label else t.rjust(c.width) for t, c in zip(line, columns, strict=True))
-        yield _COLUMN_GAP.join(padded).rstrip()
+    room = TERMINAL_WIDTH - _COLUMN_GAP * (len(columns) - 1)
+    limits = range(TERMINAL_WIDTH, _MIN_WRAPPED_WIDTH - 1, -1)
+    return widths(next((limit for limit in limits if sum(widths(limit)) <= room), _WIDTH_IF_NOTHING_FITS))

@@ -12,6 +12,7 @@ from typer.main import get_command
 from geartrain.cli.app import app
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.cli.calls import run_cli
+from tests.printed_text import without_table_rows
 
 COMMANDS = get_command(app).commands
 DIGITS = "--task digits --cluster ethernet-1g"
@@ -50,7 +51,10 @@ def run_within_80_columns(capsys, *args):
     with patch.dict(os.environ):  # `doctor` sets the variables of a launcher
         _, out, err = run_cli(capsys, *args)
     text = Text.from_ansi((out + err).replace("\r", "\n")).plain
-    assert [line for line in text.splitlines() if len(line) > 80] == []
+    lines = [line for line in text.splitlines() if not re.match("geartrain |torchrun ", line)]
+    if "--details" in args:  # its tables may have too many columns
+        lines = without_table_rows(lines)
+    assert [line for line in lines if len(line) > 80] == []
     return text
 
 

@@ -17,6 +17,7 @@ from tests.cli.calls import run_cli
 from tests.paper_fingerprints import explain_changes, run_short_form
 from tests.paper_records import encode
 from tests.papers.outside.recorded import outputs_path
+from tests.printed_text import without_table_rows
 from tests.run_results import make_result
 
 RECORDED = {result.name: result for result in recorded_papers().results}
@@ -32,7 +33,7 @@ def test_recorded_result_is_current_and_complete(name):
     result = RECORDED[name]
     assert encode(result, recorded_fingerprint(name)) == record_path(name).read_bytes()
     assert set(result.paper.strategies) <= set(STRATEGY_REGISTRY)
-    assert max(map(len, result.details().splitlines())) <= 80
+    assert max(map(len, without_table_rows(result.details().splitlines()))) <= 80
     assert len(str(result).splitlines()) <= 20
     chart = result.plot().chart.to_dict(validate=False)
     assert chart["vconcat"] and result.findings.basis in chart["title"]["subtitle"][0]

@@ -15,7 +15,7 @@ from geartrain.common.number_format import format_duration, format_number, forma
 from geartrain.common.options import on_command_line
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.table_format import build_table, choose_time_unit
-from geartrain.common.terminal_text import wrap_command, wrap_text
+from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_bandwidth, format_memory, format_size
 from geartrain.core.splits import even_split_size
 from geartrain.core.trace.run_files import pretty_json
@@ -545,7 +545,7 @@ def _describe_remedies(prediction: Prediction) -> Iterator[Paragraph]:
             yield Paragraph(f"{remedy}\n", "code")
         yield Paragraph(f"{'Or' if index else 'It fits'}, at {step_time} per step, with:")
         options = f"  {remedy.format_options()}"
-        yield Paragraph(f"{wrap_command(options) if on_command_line() else wrap_text(options)}\n", "code")
+        yield Paragraph(f"{options if on_command_line() else wrap_text(options)}\n", "code")
 
 
 def describe_time_breakdown(prediction: Prediction) -> str:

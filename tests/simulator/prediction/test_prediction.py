@@ -261,12 +261,12 @@ def test_first_remedy_is_shown_in_full_and_each_with_its_time_and_options():
     ]
 
 
-def test_long_options_are_continued_with_a_backslash_only_in_a_command():
+def test_long_options_stay_on_one_line_only_in_a_command():
     remedy = replace(REMEDIES[0], options={f"option_{index}": index + 2 for index in range(12)})
     prediction = make_prediction(memory=TOO_LARGE, find_remedies=lambda: [remedy])
-    assert "\\" not in texts(prediction)[-1]
+    assert "\n" in texts(prediction)[-1].strip()
     with options_as_flags():
-        assert "\\\n" in texts(prediction)[-1]
+        assert "\n" not in texts(prediction)[-1].strip()
 
 
 @pytest.mark.parametrize(
