@@ -15,6 +15,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from geartrain.common.errors import RunError
+from geartrain.common.input_files import hash_file
 from geartrain.pool.messages import CHUNK_BYTES, ChunkRequest, FileContent, Manifest
 
 _MAX_SNAPSHOT_BYTES = 2**26
@@ -80,7 +81,7 @@ class FileSource:
     def _add_large_file(self, path: Path, status: os.stat_result, known: KnownHash | None) -> FileContent:
         if known is None or (known.content.size, known.changed_ns) != (status.st_size, status.st_ctime_ns):
             known = KnownHash(
-                content=FileContent(sha256=_hash_of(path), size=status.st_size), changed_ns=status.st_ctime_ns
+                content=FileContent(sha256=hash_file(path), size=status.st_size), changed_ns=status.st_ctime_ns
             )
         self.hashes[str(path)] = known
         self._contents.setdefault(known.content.sha256, path)
@@ -154,7 +155,7 @@ class FileCache:
             finally:
                 if unanswered:
                     file.truncate(min(unanswered))
-        if await asyncio.to_thread(_hash_of, partial) != content.sha256:
+        if await asyncio.to_thread(hash_file, partial) != content.sha256:
             partial.unlink()
             raise RunError("{} was damaged on the way, or has changed since the job started", name)
         partial.replace(self.path(content))
@@ -225,11 +226,6 @@ def _remove(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
-
-
-def _hash_of(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
