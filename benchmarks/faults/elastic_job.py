@@ -33,7 +33,7 @@ from benchmarks.faults.elastic_reference import Method, TraceEntry, build_model,
 from benchmarks.faults.nodes import Disk, append_output_to, preload_modules, send_signal
 from geartrain.cli.errors import report_error
 from geartrain.common.errors import GeartrainError
-from geartrain.elastic import rules, standby
+from geartrain.elastic import accounting, admission
 from geartrain.runtime.launch.module_settings import remember_module_settings
 
 MAIN = "a"
@@ -166,8 +166,8 @@ class ElasticJob:
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         os.chdir(self.folder)
         if self._deadline is not None:
-            rules.MIN_DEADLINE_SECONDS = self._deadline
-            standby.FIRST_BACKOFF_SECONDS = self._deadline
+            accounting.MIN_DEADLINE_SECONDS = self._deadline
+            admission.FIRST_BACKOFF_SECONDS = self._deadline
         os.environ["RES_OPTIONS"] = "attempts:0"  # PyTorch looks up names, and this network has no name server
         if num_workers > 1:
             os.environ.update(RANK=str(rank), WORLD_SIZE=str(num_workers))

@@ -16,10 +16,14 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.faults import elastic_reference as reference
 from geartrain.common.job_record import JobRecord
+from geartrain.core.elastic import Loop, LoopSetup
 from geartrain.core.model.local_shards import local_tensor
-from geartrain.elastic.driver import ElasticDriver
 from geartrain.elastic.join import is_main_by_default
-from geartrain.elastic.node import JobNode
+from geartrain.elastic.node import Node
+from geartrain.elastic.participant import Participant
+from geartrain.elastic.rounds import Rounds
+from geartrain.elastic.session import StepPhase
+from geartrain.elastic.state import SharedTensors
 from geartrain.trainer.loop.elastic_work import ElasticWorkSource
 
 
@@ -38,26 +42,25 @@ class NodeTracer:
         self.share = 0.0
         self.must_fail = False
         self._name = name
-        self._node: JobNode | None = None
-        _observe(JobNode, "begin", after=self._on_begin)
-        _observe(JobNode, "start_round", after=lambda *_: self._wait_if_held("exchange"))
-        _observe(JobNode, "finish_round", before=lambda *_: self._wait_if_held("acknowledgement"))
-        _observe(JobNode, "end_step", after=lambda _: self._write("step"))
-        _observe(ElasticDriver, "begin_step", after=self._on_work)
+        self._node: Node | None = None
+        _observe(Node, "begin", after=self._on_begin)
+        _observe(Rounds, "start_round", after=lambda *_: self._wait_if_held("exchange"))
+        _observe(Rounds, "finish_round", before=lambda *_: self._wait_if_held("acknowledgement"))
+        _observe(Node, "end_step", after=lambda _: self._write("step"))
+        _observe(Node, "begin_step", after=self._on_work)
         _observe(ElasticWorkSource, "state_dict", after=lambda _: self._write("save"))
-        _observe(ElasticDriver, "state_dict", after=lambda _: self._wait_if_held("upload"))
-        _observe(ElasticDriver, "load_state_dict", after=self._on_load)
+        _observe(SharedTensors, "pack", after=lambda *_: self._wait_if_held("upload"))
+        _observe(Participant, "adopt", before=self._on_load)
 
-    def _on_begin(self, node: JobNode, loop: ElasticDriver) -> None:
+    def _on_begin(self, node: Node, loop: Loop, setup: LoopSetup) -> None:
         self._node = node
-        self._loop = loop
+        self._model = setup.model
         _observe(loop, "on_commit", after=self._on_commit)
-        _observe(loop, "on_taken_commit", after=self._on_commit)
         self._write("start")
 
-    def _on_work(self, _: ElasticDriver) -> None:
-        assignment = self._node._assignment
-        if not self._node._is_in_step:
+    def _on_work(self, node: Node) -> None:
+        assignment = node._position.assignment
+        if node._position.phase is not StepPhase.IN_STEP:
             return
         self.share = assignment.fraction
         self.must_fail = self.share > 0 and (self.folder / f"error-{self._name}").exists()
@@ -88,8 +91,8 @@ class NodeTracer:
             node=self._name,
             launch=self._node.id,
             time=time.monotonic(),
-            step=self._loop.step,
-            checksum=reference.checksum(local_tensor(next(self._loop.model.parameters()))),
+            step=self._node.step,
+            checksum=reference.checksum(local_tensor(next(self._model.parameters()))),
             **fields,
         )
         with open(self.folder / "trace", "a") as file:

@@ -25,7 +25,6 @@ OUTER_MOMENTUM = 0.9
 TOLERANCE = 1e-9
 WIDTH = 64
 LARGE_WIDTH = 256
-"""`diloco`'s state then exceeds `MIN_REPLAY_BYTES` once it has momentum, so nodes that return replay it."""
 
 _FEATURES = 32
 _generator = torch.Generator().manual_seed(0)

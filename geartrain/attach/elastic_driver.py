@@ -11,7 +11,6 @@ import re
 import signal
 import sys
 import threading
-import time
 import warnings
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -28,29 +27,21 @@ from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.clipping import ClippingLog
 from geartrain.attach.data.batch_source import order_checksum
 from geartrain.attach.data.work_split import BatchShare, Microbatch
-from geartrain.attach.epoch_pause import EpochPauses
 from geartrain.attach.hook_dispatch import HookDispatcher
 from geartrain.attach.learning_rates import LearningRateLog, mean_learning_rate
 from geartrain.attach.pool_script import count_training, end_helper_script, is_started_by_join
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.attach.step_driver import StepDriver
-from geartrain.common.errors import RunError, StrategyError
+from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 from geartrain.core.context import Context
-from geartrain.core.elastic import load_optimizer_options, optimizer_options
+from geartrain.core.elastic import Loop, LoopSetup, NodeCapacity, Work, load_optimizer_options, optimizer_options
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.recipe.description import describe_loop, find_changes, undo_changes
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
-from geartrain.elastic.driver import (
-    DrivenLoop,
-    ElasticDriver,
-    NodeCapacity,
-    describe_error,
-    identify_local_data,
-    main_report,
-)
+from geartrain.elastic.local_data import identify_local_data
 
 logger = logging.getLogger(__name__)
 
@@ -65,8 +56,8 @@ _LEARNING_RATE_ENTRY = re.compile(r"(optimizer|scheduler).*'s (\w+[ _])?lrs?\b")
 """The entries of a recipe that nodes need not agree on, because they take them from the main node."""
 
 
-class ElasticStepDriver(StepDriver, DrivenLoop):
-    """Gets each step and its share from the job's `ElasticDriver`.
+class ElasticStepDriver(StepDriver, Loop):
+    """Gets each step and its share from its `ElasticNode`.
 
     Attributes:
         max_grad_norm: The loop's clipping, if a library knows it. Nodes must agree on it.
@@ -95,7 +86,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         ATTACHED_LOOPS.observe_calls()
         dispatcher.on_optimizer_step = self._log_learning_rate
         dispatcher.after_optimizer_step = self._check_learning_rate_unchanged
-        self._job: ElasticDriver | None = None  # once the node has begun
+        self._setup: LoopSetup | None = None  # once the node has begun
+        self._saved_node_state: dict[str, Any] = {}
         self._recipe_changes: dict[str, str | None] = {}
         self._has_joined = False
         self._has_reported_shortfall = False
@@ -105,19 +97,9 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self._has_sigterm = False
         self._was_interrupted = False
         self._data_checksum: tuple[int, int] | None = None
-        self._epoch_pauses = EpochPauses()
-        self._step_end_time: float | None = None
-        self._pause_seconds = 0.0
-        self._has_loaded_state = False  # since the last commit
-        self._reports_start_of_epoch = False
         self._reported_options: list[list[dict[str, Any]]] = []
         self._cleanup = ExitStack()
         self._handle_signals()
-
-    @property
-    def _driver(self) -> ElasticDriver:
-        assert self._job is not None, "the node has begun"
-        return self._job
 
     # --- signals ---
 
@@ -152,7 +134,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     # --- joining ---
 
     def set_length(self, num_steps: int) -> None:
-        if self._job is None:
+        if self._setup is None:
             super().set_length(num_steps)
         elif self._length is not None and num_steps > self._length and self.node.is_main:
             raise StrategyError(
@@ -161,7 +143,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             )
 
     def follow_setting(self, name: str, own: Any) -> Any:
-        if self.node.is_main or self._job is None or self.node.record is None:
+        if self.node.is_main or self._setup is None or self.node.record is None:
             return own
         return self.node.record.spec.settings.get(name, own)
 
@@ -172,7 +154,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         super()._start()
         self._check_schedulers_are_attached("a node that joins skips the earlier steps")
 
-    def _begin(self) -> ElasticDriver:
+    def _begin(self) -> LoopSetup:
         strategy = self.strategy
         step_hooks = self.dispatcher.step_hooks
         if isinstance(step_hooks, ChoosesStrategy):
@@ -187,24 +169,22 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             local_samples=plan.local_samples,
             data_id=None if plan.local_samples is None else identify_local_data(plan.dataset),
         )
-        job = ElasticDriver(
-            self.ctx,
-            self,
-            self._model,
-            self.dispatcher.optimizers,
-            self._describe_job(strategy),
-            capacity,
+        setup = LoopSetup(
+            model=self._model,
+            optimizers=self.dispatcher.optimizers,
+            spec=self._describe_job(strategy),
+            capacity=capacity,
             steps_per_round=strategy.steps_per_period,
+            is_exchange_exact=strategy.effect == "exact",
+            step=self.step,
+            local_position=None if plan.local_samples is None else self.position.local_samples_read,
+            saved=self._saved_node_state,
         )
-        if self.position.order:
-            job.order_checksum = order_checksum(self.position.order)
-        if plan.local_samples is not None:
-            job.local_position = self.position.local_samples_read
-        job.begin(self.step)
+        self.node.begin(self, setup)
         # Handlers run in reverse order, and the node must say that it leaves before its connection closes.
         atexit.register(self.close)
         self._cleanup.callback(atexit.unregister, self.close)
-        return job
+        return setup
 
     def _describe_job(self, strategy: Strategy) -> JobSpec:
         plan = self.plan
@@ -251,7 +231,11 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
         A node that went ahead would be in the middle of a round at an early stop, and its local steps would be lost.
         """
-        if self._job is None or self.node.record is None or not (self._is_between_epochs or self._is_after_evaluation):
+        if (
+            self._setup is None
+            or self.node.record is None
+            or not (self._is_between_epochs or self._is_after_evaluation)
+        ):
             return
         if self.step >= (self.node.record.spec.steps or math.inf):
             return
@@ -262,11 +246,8 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             order = self._generator_states()
             if order_checksum(order) != order_checksum(self.position.order):
                 decision = [_encode_generator(state) for state in order]
-        start = time.monotonic()
         self.dispatcher.apply_last_mean()  # as the main node has for its evaluation
         decisions = self.node.all_gather(decision)
-        if self._step_end_time is not None:  # this wait is no part of the script's pause
-            self._step_end_time += time.monotonic() - start
         if decisions is not None:
             decision = decisions[0]
         if decision == _STOP:
@@ -288,24 +269,22 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     def _next_share(self) -> BatchShare | None:
         if self.has_ended:
             return None
-        if self._job is None:
-            self._job = self._begin()
-        ready_time = time.monotonic()
-        assignment = self._job.begin_step()
-        if self._step_end_time is not None:
-            self._pause_seconds = (time.monotonic() if self.node.is_main else ready_time) - self._step_end_time
-        self.step = self._job.step
+        if self._setup is None:
+            self._setup = self._begin()
+        assignment = self.node.begin_step()
+        self.step = self.node.step
         if assignment is None:
             return None
 
         if not self._has_joined and not self.node.is_main:
             self._reseed(self.node.seed)
         self._has_joined = True
-        if (position := self._job.take_saved_local_position()) is not None:
-            self.position.local_samples_read = position
+        if assignment.local_position is not None:
+            self.position.local_samples_read = assignment.local_position
         if self.plan.batch is None:
             return self._whole_batch()
-        members = self._job.record.members
+        assert self.node.record is not None, "this node is a member"
+        members = self.node.record.members
         self.total_local_samples = sum(member.local_samples or 0 for member in members)
         self._report_shortfall(members, self.plan.batch)
         keeps_pairs = all(member.stop % (2 * self.plan.unit) == 0 for member in members)
@@ -313,9 +292,9 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def planned_share(self, steps_ahead: int) -> BatchShare:
         share = super().planned_share(steps_ahead)
-        if steps_ahead == 0:
+        if steps_ahead == 0 or self.node.record is None:
             return share
-        planned = self.node.planned_share(self._completed_steps + steps_ahead)
+        planned = self.node.record.share(self.node.id, self._completed_steps + steps_ahead)
         return replace(share, start=planned.start, stop=planned.stop)
 
     def _report_shortfall(self, members: Sequence[Member], batch: int) -> None:
@@ -331,23 +310,13 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def assign(self, microbatches: Sequence[Microbatch], num_job_samples: int) -> list[float]:
         # A step stays open after a `break`, and then gets the next epoch's samples instead.
-        self._driver.add_samples(-self._num_samples, -self._num_job_samples)
+        self.node.count(Work(samples=-self._num_samples, job_samples=-self._num_job_samples))
         factors = super().assign(microbatches, num_job_samples)
-        self._driver.add_samples(self._num_samples, self._num_job_samples)
-        if self.plan.local_samples is not None:
-            self._driver.local_position = self.position.local_samples_read
+        local_position = None if self.plan.local_samples is None else self.position.local_samples_read
+        self.node.count(
+            Work(samples=self._num_samples, job_samples=self._num_job_samples, local_position=local_position)
+        )
         return factors
-
-    def note_loaded_step(self, *, ends_epoch: bool) -> None:
-        if self.node.is_main or self.plan.local_samples is not None or not self.dispatcher.step_hooks.has_one_model:
-            return
-        remaining = (self._driver.record.spec.steps or sys.maxsize) - self.step - 1
-        steps = self._epoch_pauses.standby_steps(remaining)
-        if steps and remaining == 1:
-            # Waiting in the loader, it gets the final model first, and runs its code for the last epoch afterwards.
-            self.node.request_standby(remaining + 1)
-        elif steps and ends_epoch and remaining > 0:
-            self.node.request_standby(steps)
 
     def _weight_of_items(self, count: float) -> float:
         return count / (self.plan.batch or 1)  # the exchange divides by the sum of the weights
@@ -361,12 +330,12 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         weight = self.dispatcher.assigned_weight
         if weight is None:
             weight = 1.0
-        if self._job is not None:
-            self._job.add_loss(loss.detach().clone(), weight)
+        if self._setup is not None:
+            self.node.count(Work(loss=loss.detach().clone(), loss_count=weight))
 
     def add_sums(self, values: Mapping[str, Tensor | float]) -> None:
         """Count values of this worker, which the next commit adds up over all workers."""
-        self._driver.add_sums(values)
+        self.node.count(Work(sums=values))
 
     def take_job_sums(self) -> dict[str, float]:
         """Return the totals of `add_sums` over all workers, as far as they were committed since the last call."""
@@ -376,12 +345,12 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def _log_learning_rate(self, optimizer: Optimizer) -> None:
         # The recipe covers schedulers, and the comparison of the weights covers synchronous training.
-        if self._job is None or self._share is None or self.schedulers or self.dispatcher.step_hooks.has_one_model:
+        if self._setup is None or self._share is None or self.schedulers or self.dispatcher.step_hooks.has_one_model:
             return
         if self.dispatcher.has_overflow:
             self.learning_rates.note_skipped_step()
         self._rate_before_update = mean_learning_rate(optimizer)
-        self.learning_rates.add(self._job.step, self.dispatcher.optimizers.index(optimizer), self._rate_before_update)
+        self.learning_rates.add(self.node.step, self.dispatcher.optimizers.index(optimizer), self._rate_before_update)
 
     def _check_learning_rate_unchanged(self, optimizer: Optimizer) -> None:
         if self._rate_before_update is not None and mean_learning_rate(optimizer) != self._rate_before_update:
@@ -395,12 +364,12 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     def _skip_batch(self) -> None:
         """The other nodes wait for this one's part of the step, so it sends an empty one."""
         self.learning_rates.note_skipped_step()
-        self._driver.add_samples(-self._num_samples)
+        is_skipped = self.dispatcher.step_hooks.has_one_model and not self.dispatcher.has_synced
+        self.node.count(Work(samples=-self._num_samples, is_skipped=is_skipped))
         self._num_samples = 0
-        self._driver.has_skipped = self.dispatcher.step_hooks.has_one_model and not self.dispatcher.has_synced
         if self.dispatcher.step_hooks.has_one_model and self.dispatcher.has_synced:  # too late to tell this round
-            self._driver.has_omitted_update = True
-        if self._driver.has_skipped and not self.node.is_main and not self._has_reported_skip:
+            self.has_omitted_update = True
+        if is_skipped and not self.node.is_main and not self._has_reported_skip:
             self._has_reported_skip = True
             logger.warning(
                 "The loop has skipped its batch in step %d. Unless the main node does so too, "
@@ -411,7 +380,9 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def _measure_step(self) -> None:
         if self.dispatcher.has_stepped:
-            self._driver.add_time(self._num_samples * self.ctx.num_workers, self.dispatcher.stopwatch)
+            self.node.count(
+                Work(seconds=self.dispatcher.stopwatch, node_samples=self._num_samples * self.ctx.num_workers)
+            )
 
     def _end_step(self) -> None:
         super()._end_step()
@@ -420,8 +391,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             self._restore_schedules()
         self._clipping.end_step(has_stepped=self.dispatcher.has_stepped)
         self.has_live_schedules = True
-        self._driver.end_step()
-        self._step_end_time = time.monotonic()
+        self.node.end_step()
         if self.node.has_left:  # the script may run for long before its `finish`
             self.observer.save_before_exit()
         if self._has_pending_interrupt:
@@ -440,7 +410,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         weights = [workers for _, workers in nodes]
         return [fmean([means[index] for means, _ in nodes], weights) for index in range(len(own))]
 
-    # --- rounds; see `DrivenLoop` ---
+    # --- rounds; see `Loop` ---
 
     def tensors(self) -> dict[str, Tensor]:
         state = self._model.state_dict()
@@ -448,16 +418,13 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         return tensors | self.extra_tensors()
 
     def complete_report(self, report: Report) -> Report:
-        # With look-ahead, the commit of this report arrives in the next step.
-        self._reports_start_of_epoch = self.position.index == 0
         if self.node.is_main or self.dispatcher.look_ahead is not None:
             self._reported_options = [optimizer_options(optimizer) for optimizer in self.dispatcher.optimizers]
         options = None
         if self.node.is_main:
-            options = (self._driver.step, dump_tagged_json(self._reported_options, _encode_tensor).decode())
+            options = (self.node.step, dump_tagged_json(self._reported_options, _encode_tensor).decode())
         return report.replace(
             has_overflow=self.dispatcher.has_overflow,
-            pause_seconds=self._pause_seconds,
             data_checksum=self._data_checksum,
             learning_rates=self.learning_rates.report(),
             clipping=None if self.dispatcher.step_hooks.has_one_model else self._clipping.report(),
@@ -466,8 +433,9 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
 
     def on_commit(self, record: JobRecord) -> None:
         self.learning_rates.clear()
-        if record.reports[self.node.id].replica is not None:
-            self._driver.has_omitted_update = False
+        own = record.reports[self.node.id]
+        if own.replica is not None and own.has_omitted_update:
+            self.has_omitted_update = False
         has_new_loss = any(report.loss_denominator > 0 for report in record.reports.values())
         if has_new_loss and record.loss is not None and math.isfinite(record.loss):
             self.job_losses.append(record.loss)
@@ -475,15 +443,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             for name, value in report.sums.items():
                 self._job_sums[name] = self._job_sums.get(name, 0.0) + value
         self._report_other_learning_rates(record)
-        self._follow_main_node(main_report(record))
-        self._epoch_pauses.on_commit(
-            record,
-            record.reports[self.node.id],
-            main_report(record),
-            begins_epoch=self._reports_start_of_epoch,
-            has_joined=self._has_loaded_state,
-        )
-        self._has_loaded_state = False
+        self._follow_main_node(record.main_report)
 
     def _follow_main_node(self, main: Report) -> None:
         """Take over its learning rates, which may depend on what only it knows, such as its evaluations."""
@@ -493,7 +453,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         groups = load_tagged_json(text.encode(), {"$tensor": torch.tensor})
         if self.dispatcher.look_ahead is not None:
             self.dispatcher.look_ahead.follow_learning_rates(self._reported_options, groups)
-        elif step == self._driver.step:  # with a delay, it may have completed the round in an earlier step
+        elif step == self.node.step:  # with a delay, it may have completed the round in an earlier step
             for optimizer, options in zip(self.dispatcher.optimizers, groups, strict=True):
                 load_optimizer_options(optimizer, options)
         if main.has_skipped and self.dispatcher.is_syncing:
@@ -504,7 +464,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         """Examine a difference for which this node was not evicted at once; see `LearningRates.may_differ`."""
         if self.node.is_main or self.ctx.rank > 0:
             return
-        main_rates = main_report(record).learning_rates
+        main_rates = record.main_report.learning_rates
         main_name = record.members[0].name
         self.learning_rates.compare_with(main_rates, main_name)
         if self._has_reported_other_rates:
@@ -526,27 +486,25 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         super().load_shared_state_dict(state)
         self.has_live_schedules = state.get("has_live_schedules", False)
-        self._has_loaded_state = True
         self._data_checksum = None
         self.learning_rates.clear()
         self.learning_rates.restart(state.get("schedule_lag", 0))  # a fixed cluster saves none
         self.dispatcher.loaded_weights.has_loaded_state = True
 
     def state_dict(self) -> dict[str, Any]:
-        node_state = {} if self._job is None else self.node.state_dict()
+        node_state = {} if self._setup is None else self.node.state_dict()
         changes = self._recipe_changes
-        if self._job is not None:
-            changes = find_changes(self._job.spec.recipe, self._model, self.dispatcher.optimizers)
+        if self._setup is not None:
+            changes = find_changes(self._setup.spec.recipe, self._model, self.dispatcher.optimizers)
         return {**super().state_dict(), "recipe_changes": changes, "node": node_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if self._job is not None:
+        if self._setup is not None:
             raise StrategyError("an elastic job cannot move to a checkpoint; load it before the first step")
         super().load_state_dict(state)
         self.has_live_schedules = False
         self._recipe_changes = state.get("recipe_changes", {})
-        if self.node.is_main and state.get("node"):
-            self.node.load_state_dict(state["node"])
+        self._saved_node_state = state.get("node", {})
 
     # --- the end ---
 
@@ -561,12 +519,12 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
             return
         if self._share is None and not self.has_ended:
             self._follow_main_script(is_stopping=True)
-        if self._job is None:
-            self._job = self._begin()
+        if self._setup is None:
+            self._setup = self._begin()
         self._share = None
-        has_final_model = self._job.finish(self._finish_strategy)
-        self.step = self._job.step
-        if has_final_model:
+        self.node.finish(self._finish_strategy, averages_buffers=self.before_final_model is None)
+        self.step = self.node.step
+        if self.node.final_step is not None:
             return
         if self.node.is_main and self.save_after_leaving is not None:
             self.save_after_leaving()
@@ -582,7 +540,6 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         self.dispatcher.finish()
         if self.node.is_main and self.before_final_model is not None:
             self.before_final_model()
-            self._driver.has_final_model = True
 
     def close(self) -> None:
         error = sys.exception() or getattr(sys, "last_value", None)
@@ -593,7 +550,7 @@ class ElasticStepDriver(StepDriver, DrivenLoop):
         finally:
             self.node.close(None if error is None else describe_error(error))
             self._cleanup.close()
-        if self._job is None:  # a library may attach again before its first step
+        if self._setup is None:  # a library may attach again before its first step
             return
         is_finished = self.node.final_step is not None
         if is_started_by_join() and not hasattr(sys, "last_value"):  # otherwise the script is already over

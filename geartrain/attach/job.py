@@ -50,7 +50,7 @@ class AttachedJob:
 
     @property
     def step(self) -> int:
-        """The number of steps that the job has completed. It jumps when this node joins or catches up."""
+        """The number of steps that the job has completed. It jumps when this node joins."""
         return self.driver.step
 
     @property

@@ -377,10 +377,6 @@ class StepDriver:
             return [1.0] * len(weights)
         return [weight * len(weights) / sum(weights) for weight in weights]
 
-    def note_loaded_step(self, *, ends_epoch: bool) -> None:
-        """Called when a sharded loader is about to yield the batches of the open step."""
-        return
-
     def set_loss_denominator(self, count: float) -> None:
         """Implement `AttachedJob.set_loss_denominator`."""
         if self._share is None or self.plan.batch is None or self._replica_size > 1:

@@ -20,7 +20,8 @@ from geartrain.auto.local_steps import suggest_local_steps
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_time
 from geartrain.core.strategy import Strategy
-from geartrain.elastic.standby import STANDBY_PER_PAUSE
+from geartrain.elastic.admission import MemberTimes, can_take_batch, compute_seconds, shares_one_dataset
+from geartrain.elastic.shares import WAIT_PER_TRIAL_COST
 
 logger = logging.getLogger(__name__)
 
@@ -125,8 +126,7 @@ class JobReview:
         self._recent_steps = deque[float](maxlen=_RECENT_STEPS)  # their seconds, with these members
         self._timings: dict[Strategy, _Timing] = {}  # of each exchange, with these members
         self._fast_nodes = frozenset[str]()  # exact gradients were last found to be best among these
-        self._seconds_by_members: dict[frozenset[str], float] = {}  # for the progress of one exact step
-        self._last_standby: tuple[tuple[str, ...], float] | None = None  # the nodes, and those seconds with them
+        self._member_times = MemberTimes()
         self._last_trial_step = -math.inf  # of exact gradients
         self._has_hinted = False
 
@@ -149,7 +149,7 @@ class JobReview:
             self._begin_with(members)
         timing = self._timing(record, exchange) if has_new_round else None
         if len(members) == 1:
-            recalled = () if timing is None else self._remember(timing.step)
+            recalled = () if timing is None else self._member_times.add(members, timing.step)
             return Decision(exchange=_exchange_while_alone(record, limits), recalled=recalled)
 
         four_bits = _four_bit_exchange(record, limits)
@@ -194,14 +194,14 @@ class JobReview:
     def _begin_with(self, members: frozenset[str]) -> None:
         self._members = members
         self._timings.clear()
-        self._seconds_by_members = {known: time for known, time in self._seconds_by_members.items() if known < members}
+        self._member_times.begin_with(members)
 
     def _timing(self, record: JobRecord, exchange: Strategy) -> _Timing | None:
         """Return the times of the current exchange, or None until they are beyond doubt."""
         links = []
         compute = None
         for each in self._rounds:
-            compute = _compute_seconds(record, each.step.shares)
+            compute = _slowest_seconds(record, each.step.shares)
             if compute is not None and (each.step.exchange == rule.EXACT) == (exchange == rule.EXACT):
                 links.append(each.link_seconds(compute))
         if compute is None or len(links) < _ROUNDS_IF_OBVIOUS:
@@ -220,18 +220,13 @@ class JobReview:
         link = min(links[-_ROUNDS_IF_OBVIOUS:])
         is_trial = exchange == rule.EXACT and bool(self._timings) and rule.EXACT not in self._timings
         has_failed_trial = is_trial and compute + link > rule.MIN_GAIN * compute
-        is_hopeless = len(record.members) > 1 and link > rule.MIN_GAIN * max(compute, self._seconds_alone(record))
+        is_hopeless = len(record.members) > 1 and link > rule.MIN_GAIN * max(
+            compute, self._member_times.seconds_alone(record)
+        )
         if has_failed_trial or is_hopeless:
             step = link if exchange == rule.LOOK_AHEAD else compute + link
             return _Timing(step=step, compute=compute, link=link, at_step=record.step)
         return None
-
-    def _seconds_alone(self, record: JobRecord) -> float:
-        """Return the step time of the main node alone: as measured, or else from its speed."""
-        measured = self._seconds_by_members.get(frozenset([record.main_id]))
-        if measured is not None:
-            return measured
-        return _compute_seconds(record, {record.main_id: record.spec.batch or 0}) or 0.0
 
     # --- deciding ---
 
@@ -272,32 +267,29 @@ class JobReview:
         if timing.step > rule.MIN_GAIN * timing.compute:  # the link limits even four bits
             return False
         trial_steps = _ROUNDS_IF_OBVIOUS * _EXACT_BYTES_RATIO * timing.link / timing.step
-        return STANDBY_PER_PAUSE * trial_steps <= min(_remaining_steps(record), record.step - self._last_trial_step)
+        return WAIT_PER_TRIAL_COST * trial_steps <= min(_remaining_steps(record), record.step - self._last_trial_step)
 
     def _choose_members(self, record: JobRecord, exchange: Strategy, timing: _Timing) -> Decision:
         seconds = _estimate(record, exchange, timing).time_to_target
-        recalled = self._remember(seconds)
-        if not _shares_one_dataset(record) or not self._members.isdisjoint(record.standby):
+        recalled = self._member_times.add(self._members, seconds)
+        if not shares_one_dataset(record) or not self._members.isdisjoint(record.standby):
             return Decision(recalled=recalled)
-        fewer = {known: time for known, time in self._seconds_by_members.items() if known < self._members}
-        fewer[frozenset([record.main_id])] = self._seconds_alone(record)
-        for node_ids, predicted in _predict_fewer_nodes(record, exchange, timing).items():
-            if all(len(known) != len(node_ids) for known in fewer):
-                fewer[node_ids] = rule.TOLERANCE * predicted  # a prediction must win clearly
-        best = min(fewer, key=fewer.__getitem__)
-        self._hint(record, exchange, timing, min(seconds, fewer[best]))
+        best, seconds_without = self._member_times.best_subset(record, _predict_fewer_nodes(record, exchange, timing))
+        self._hint(record, exchange, timing, min(seconds, seconds_without))
         exact_round = timing.link if exchange == rule.EXACT else _EXACT_BYTES_RATIO * timing.link
         download = _GRADIENTS_PER_DOWNLOAD * exact_round
         others = [member for member in record.members if member.id not in best]
-        if not _can_take_batch(record, best):
+        if not can_take_batch(record, best):
             return Decision(recalled=recalled)
 
         # A few slow steps do not outweigh the gain of those before them.
         recent_seconds = seconds * fmean(self._recent_steps) / timing.step
-        if min(seconds, recent_seconds) > fewer[best]:
-            reason = f"against about {format_time(fewer[best])} without, so the job continues without for now"
+        if min(seconds, recent_seconds) > seconds_without:
+            reason = f"against about {format_time(seconds_without)} without, so the job continues without for now"
         elif (
-            len(best) == 1 and best not in self._seconds_by_members and self._should_try_alone(record, timing, download)
+            len(best) == 1
+            and not self._member_times.is_measured(best)
+            and self._should_try_alone(record, timing, download)
         ):
             reason = "of which much is waiting, so the job times a few steps without"
         else:
@@ -305,33 +297,24 @@ class JobReview:
         names = ", ".join(member.name for member in others)
         logger.warning("A step takes %s with %s, %s", format_time(timing.step), names, reason)
         standby = tuple(member.id for member in others)
-        self._last_standby = (standby, seconds)
+        self._member_times.try_without(standby, seconds)
         last_steps = [timing.step] * _STEPS_TO_LEAVE
-        lost = sum(max(0.0, step - fewer[best]) for step in [*self._recent_steps, *last_steps])
+        lost = sum(max(0.0, step - seconds_without) for step in [*self._recent_steps, *last_steps])
         return Decision(standby=standby, trial_seconds=lost + download)
 
     def _should_try_alone(self, record: JobRecord, timing: _Timing, download: float) -> bool:
         """A GPU may need no longer for the whole batch than for its share, which only a trial shows."""
         if len(self._recent_steps) < _RECENT_STEPS or median_low(self._recent_steps) <= rule.MIN_GAIN * timing.compute:
             return False
-        trial = (_MEASURED_ROUNDS + _STEPS_TO_LEAVE) * self._seconds_alone(record) + download
-        return _remaining_steps(record) * timing.step >= STANDBY_PER_PAUSE * trial
-
-    def _remember(self, seconds: float) -> tuple[str, ...]:
-        """Note the time of the current members. Return any nodes whose standby has turned out to be a mistake."""
-        self._seconds_by_members[self._members] = seconds
-        if self._last_standby is None or not self._members.isdisjoint(self._last_standby[0]):
-            return ()
-        nodes, seconds_with_them = self._last_standby
-        self._last_standby = None
-        return nodes if rule.TOLERANCE * seconds_with_them < seconds else ()
+        trial = (_MEASURED_ROUNDS + _STEPS_TO_LEAVE) * self._member_times.seconds_alone(record) + download
+        return _remaining_steps(record) * timing.step >= WAIT_PER_TRIAL_COST * trial
 
     def _hint(self, record: JobRecord, exchange: Strategy, timing: _Timing, time_to_beat: float) -> None:
         if self._has_hinted or exchange == rule.EXACT or timing.link < timing.compute:
             return
         latency = min(timing.link, _ASSUMED_LATENCY)
         suggestion = suggest_local_steps(
-            compute=(record.spec.batch or 0) / sum(member.speed or 0.0 for member in record.members),
+            compute=compute_seconds(record, record.members) or timing.compute,
             transfer=timing.link - latency,
             latency=latency,
             replicas=_num_replicas(record),
@@ -357,10 +340,7 @@ def _predict_fewer_nodes(record: JobRecord, exchange: Strategy, timing: _Timing)
     predictions = {}
     for count in range(2, len(record.members)):
         members = (record.main, *others[: count - 1])
-        speed = sum(member.speed or 0.0 for member in members)
-        if speed == 0:
-            continue
-        compute = max(timing.compute, (record.spec.batch or 0) / speed)
+        compute = max(timing.compute, compute_seconds(record, members) or math.inf)
         link = latency + full_transfer * (count - 1) / count
         factor = rule.step_factor(exchange, replicas=_num_replicas(record.replace(members=members)))
         step = _step_seconds(exchange, compute, link) + overhead
@@ -388,7 +368,7 @@ def _four_bit_exchange(record: JobRecord, limits: Limits) -> Strategy:
         return rule.EXACT
     needed = _GRADIENTS_IN_FREE_MEMORY * limits.gradient_bytes
     has_room = all(member.free_memory is None or member.free_memory >= needed for member in record.members)
-    if limits.allows_look_ahead and has_room and _shares_one_dataset(record):
+    if limits.allows_look_ahead and has_room and shares_one_dataset(record):
         return rule.LOOK_AHEAD
     return rule.BLOCKING
 
@@ -398,17 +378,8 @@ def _remaining_steps(record: JobRecord) -> int:
     return record.step if record.spec.steps is None else record.spec.steps - record.step
 
 
-def _shares_one_dataset(record: JobRecord) -> bool:
-    return record.spec.batch is not None and not any(member.local_samples for member in record.members)
-
-
 def _num_replicas(record: JobRecord) -> int:
     return sum(member.shards.count(0) for member in record.members)
-
-
-def _can_take_batch(record: JobRecord, node_ids: frozenset[str]) -> bool:
-    limits = [member.max_share for member in record.members if member.id in node_ids]
-    return None in limits or sum(limit or 0 for limit in limits) >= (record.spec.batch or 0)
 
 
 def _estimate(record: JobRecord, exchange: Strategy, timing: _Timing) -> rule.Estimate:
@@ -416,7 +387,7 @@ def _estimate(record: JobRecord, exchange: Strategy, timing: _Timing) -> rule.Es
     return rule.Estimate(step_time=timing.step, step_factor=factor, is_exact=exchange == rule.EXACT)
 
 
-def _compute_seconds(record: JobRecord, shares: dict[str, int]) -> float | None:
+def _slowest_seconds(record: JobRecord, shares: dict[str, int]) -> float | None:
     """Return how long the slowest member needs for its share, or None if a speed is not known yet."""
     if record.spec.batch is None:  # each node loads its own batches
         return max((report.compute_seconds for report in record.reports.values()), default=0.0) or None

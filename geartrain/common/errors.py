@@ -229,3 +229,9 @@ def safe_str(error: BaseException) -> str:
         return str(error)
     except Exception as fault:
         return f"(its message cannot be formatted: {type(fault).__name__})"
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an exception as one line, such as for the log of another machine."""
+    message = str(error).partition("\n")[0]
+    return f"{type(error).__name__}: {message}" if message else type(error).__name__

@@ -16,7 +16,7 @@ _MAX_EVICTED = 64
 
 Identifier = Annotated[str, Field(pattern=r"^[A-Za-z0-9-]{1,64}$")]
 EventKind = Literal["joined", "refused", "left", "failed", "late", "evicted", "repaired", "rejected", "postponed"]
-StandbyReason = Literal["slow", "requested", "late", "costly"]
+StandbyReason = Literal["slow", "unhelpful", "late", "costly"]
 
 
 class Message(BaseModel):
@@ -91,16 +91,11 @@ class Advice(Message):
 
 
 class ReplicaSummary(Message):
-    """Random projections of the weights that should be equal on all nodes; see `training.projection.Projection`.
-
-    Attributes:
-        has_omitted_update: Whether the script has left out a committed update since the last comparison.
-    """
+    """Random projections of the weights that should be equal on all nodes; see `Projection`."""
 
     projections: Annotated[tuple[float, ...], Field(min_length=1)]
     norm: float
     epsilon: float
-    has_omitted_update: bool = False
 
 
 class LearningRates(Message):
@@ -142,17 +137,15 @@ class Report(Message):
 
     Attributes:
         samples, compute_seconds: What it has processed since the last commit, and the time for that without waiting.
-        pause_seconds: The time before its last step, in a user's loop. Only the main node counts its waiting.
         loss_sum, loss_denominator: Their quotient is its mean loss over those samples.
         losses: The number of completed steps, the loss sum and the denominator, for some or all of those steps.
         job_samples: The samples in the global batches of those steps, or 0 if it does not know them.
         speed: See `Member`. None keeps the previous value.
-        max_share: The most samples of a global batch that it can take, if there is a limit.
-        standby_steps: See `ElasticNode.request_standby`.
         sums: Further values of its loop, which are added up over its workers.
         local_position: How far it has read its own data, if it has any; see `Member.data_id`.
         is_delayed: Whether it begins its next step without waiting for the commit.
         has_skipped: Whether the script has skipped the batch on any of its workers.
+        has_omitted_update: Whether the script has left out a committed update since the weights were last compared.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
         learning_rates: Those of its local steps, if no scheduler in the recipe sets them.
@@ -166,18 +159,16 @@ class Report(Message):
 
     samples: NonNegativeInt = 0
     compute_seconds: float = 0.0
-    pause_seconds: float = 0.0
     loss_sum: float = 0.0
     loss_denominator: float = 0.0
     losses: tuple[tuple[PositiveInt, float, PositiveFloat], ...] = ()
     job_samples: NonNegativeInt = 0
     speed: PositiveFloat | None = None
-    max_share: NonNegativeInt | None = None
-    standby_steps: NonNegativeInt = 0
     sums: dict[str, float] = {}
     local_position: NonNegativeInt | None = None
     is_delayed: bool = False
     has_skipped: bool = False
+    has_omitted_update: bool = False
     has_overflow: bool = False
     data_checksum: tuple[int, int] | None = None
     learning_rates: LearningRates = LearningRates()
@@ -203,7 +194,7 @@ class Member(Message):
         shards: The shard of the model that each of its workers holds.
         speed: Samples per second of compute, or None until it is measured.
         free_memory: The bytes of host memory that each of its workers could still allocate when it began.
-        max_share: See `Report`.
+        max_share: The most samples of a global batch that it can take, if there is a limit.
         min_share, local_samples, needs_share: See `Capacity`.
         data_id: Identifies its own data, also in a later launch. The job keeps its position under this name.
         needs_final_model: False if `geartrain join` has started it, and will discard its results.
@@ -303,7 +294,6 @@ class JobRecord(Message):
         end_step: The steps after which the main node has begun to end the job, if it has.
         members: The nodes that take part in the round. The main node is the first.
         joining: The nodes for which the members pause, so that they can download the state.
-        is_uploading: Whether a node was waiting for the state, or downloading it, at the last commit.
         standby: Why a node must wait outside the job for now, by its ID. A member first completes its step.
         evicted: Why a node must leave for good, by its ID.
         reports: The acknowledgements of the last commit, by node ID.
@@ -336,7 +326,6 @@ class JobRecord(Message):
     end_step: NonNegativeInt | None = None
     members: Annotated[tuple[Member, ...], Field(min_length=1)]
     joining: tuple[Member, ...] = ()
-    is_uploading: bool = False
     standby: dict[str, StandbyReason] = {}
     evicted: dict[str, str] = {}
     reports: dict[str, Report] = {}
@@ -358,6 +347,11 @@ class JobRecord(Message):
         return self.members[0]
 
     @property
+    def main_report(self) -> Report:
+        """What the main node has reported in the last commit."""
+        return self.reports[self.main_id]
+
+    @property
     def is_finished(self) -> bool:
         """Whether the committed state is the final model."""
         return self.phase is JobPhase.FINISHED
@@ -375,7 +369,7 @@ class JobRecord(Message):
     @property
     def is_update_skipped(self) -> bool:
         """Whether no member applies the result of the last commit."""
-        return self.reports[self.main_id].has_skipped or any(report.has_overflow for report in self.reports.values())
+        return self.main_report.has_skipped or any(report.has_overflow for report in self.reports.values())
 
     def at_step(self, step: int) -> JobRecord:
         """Return the record with the shares and the strategy of `step`, which may be the planned ones."""

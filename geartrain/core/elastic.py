@@ -1,12 +1,13 @@
-"""What a training loop sees of an elastic job, whose nodes may fail, leave and join.
+"""What a training loop and its node know of each other in an elastic job, whose nodes may fail, leave and join.
 
 Each node is a launch of its own, so its `Context` covers only its own workers. Nodes meet only in rounds; see
-`membership.py`. One of them is the main node, which decides everything and always has the current model. A loop runs
-like this:
+`membership.py`. One of them is the main node, which decides everything and always has the current model. The built-in
+loop and a user's loop both implement `Loop`, and run like this:
 
-    node.begin(loop)
-    while loop.step < steps and (assignment := node.begin_step()) is not None:
+    node.begin(loop, setup)
+    while (assignment := node.begin_step()) is not None:
         ...fetch the assigned samples, and take the step...
+        node.count(Work(...))
         node.end_step()
     if node.has_left:
         ...save and stop...
@@ -19,18 +20,54 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Protocol, SupportsFloat
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.core.membership import Members, Membership, SharedState
-from geartrain.core.model.local_shards import local_tensor
 
 if TYPE_CHECKING:
-    from geartrain.common.job_record import Advice, JobRecord, JobSpec, Member, Report
+    from geartrain.common.job_record import Advice, JobRecord, JobSpec, Report
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeCapacity:
+    """The shares that a node can take. See `Member` for the attributes."""
+
+    min_share: int = 1
+    max_share: int | None = None
+    needs_share: bool = False
+    prefetch_steps: int = 0
+    local_samples: int | None = None
+    data_id: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoopSetup:
+    """What a loop trains, and where it begins.
+
+    Attributes:
+        model, optimizers: Several models go into one `nn.ModuleList`.
+        spec: What must be equal on all nodes. The node adds the shapes of the model.
+        steps_per_round: The usual number of steps between two exchanges.
+        is_exchange_exact: Whether every round sends whole gradients, however slow the link is.
+        step: The steps that are already complete.
+        local_position: See `Work`.
+        saved: The result of `ElasticNode.state_dict`, if the loop has loaded a checkpoint. Only the main node uses it.
+    """
+
+    model: nn.Module
+    optimizers: Sequence[Optimizer]
+    spec: JobSpec
+    capacity: NodeCapacity = NodeCapacity()
+    steps_per_round: int = 1
+    is_exchange_exact: bool = False
+    step: int = 0
+    local_position: int | None = None
+    saved: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,12 +78,38 @@ class Assignment:
         step: The index of the step in the job, from 0.
         start, stop: The node's range of the global batch. Both are 0 if the job has no global batch size.
         fraction: The node's part of the global batch, or without one, of the job's workers. It may be 0.
+        local_position: In the first step of a node that was restarted, where it continues its own data.
     """
 
     step: int
     start: int
     stop: int
     fraction: float
+    local_position: int | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Work:
+    """Something that a worker has done in its current step. Any value that is not an integer may still be on a device.
+
+    Attributes:
+        samples, job_samples: The samples that it trains on, and those of the whole global batch.
+        loss, loss_count: A mean loss, and the samples or tokens over which it is the mean.
+        seconds, node_samples: The time in which its node has computed that many samples, which may be 0.
+        sums: Further values, which the commit adds up over all workers.
+        local_position: How many samples its node has read of its own data.
+        is_skipped: Whether the loop has left out the step's batch.
+    """
+
+    samples: int = 0
+    job_samples: int = 0
+    loss: SupportsFloat | None = None
+    loss_count: SupportsFloat = 1.0
+    seconds: SupportsFloat | None = None
+    node_samples: int = 0
+    sums: Mapping[str, SupportsFloat] = field(default_factory=dict)
+    local_position: int | None = None
+    is_skipped: bool = False
 
 
 class RepeatStep(Exception):
@@ -56,88 +119,20 @@ class RepeatStep(Exception):
     """
 
 
-class ElasticLoop:
+class Loop(Protocol):
     """One worker's training loop, as its node sees it.
 
     Attributes:
-        model, optimizers: What the loop trains. Several models go into one `nn.ModuleList`.
-        spec: What must be equal on all nodes. The node adds the shapes of the model.
-        step: The number of steps that the job has completed. The node advances it.
-        order_checksum: Identifies the initial data order. A node with another one must download the job's state.
-        has_final_model: Set on the main node if its buffers must not be averaged with the others' at the end.
-        has_omitted_update: See `ReplicaSummary`.
+        step_weight: Corrects this node's weight in the current step, if its share does not give it exactly.
+        has_omitted_update: See `Report`. It is read together with the weights, after the report may have been taken.
     """
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], spec: JobSpec) -> None:
-        self.model = model
-        self.optimizers = list(optimizers)
-        self.spec = spec
-        self.step = 0
-        self.order_checksum = 0
-        self.has_final_model = False
-        self.has_omitted_update = False
+    step_weight: float = 1.0
+    has_omitted_update: bool = False
 
-    def introduce(self, node: Member) -> Member:
-        """Return this node's entry in the record, with the limits on its share. Also called when it joins again."""
-        return node
-
-    def round_weight(self, assignment: Assignment) -> float:
-        """Return `Members.node_share` for the round that starts now. A repeated round keeps its value."""
-        return assignment.fraction
-
-    def report(self) -> Report:
-        """Return this worker's part of the acknowledgement of a strategy's round. It is called for every attempt."""
-        from geartrain.common.job_record import Report  # a fixed cluster never needs this module
-
-        return Report()
-
-    def on_commit(self, record: JobRecord) -> None:
-        """Called when a strategy's round has been committed with this node's `report`, before it is applied."""
-        return
-
-    def take_report(self) -> Report:
-        """Return `report` for a round that may end in the next step, and count anew for the round after it."""
-        return self.report()
-
-    def on_taken_commit(self, record: JobRecord) -> None:
-        """Called instead of `on_commit` if the report came from `take_report`. The strategy skips updates itself."""
-        return
-
-    def on_standby(self, record: JobRecord) -> None:
-        """Called often on the first worker while the node stands by, with the job's latest record."""
-        return
-
-    def speed_after_standby(self, steps: int) -> float | None:
-        """Return the `Member.speed` with which the node joins again, after it was too slow for `steps` steps."""
-        return None
-
-    def load_local_position(self, position: int) -> None:
-        """Called when this node joins, if the job has a `Report.local_position` for its `Member.data_id`."""
-        return
-
-    def skip_update(self) -> None:
-        """Called when a round has nothing to apply; see `Members.is_void`. It never is if the job `repeats_steps`."""
-        return
-
+    @abstractmethod
     def tensors(self) -> dict[str, Tensor]:
-        """Return this worker's part of the final model: its parameters and its persistent buffers."""
-        state = self.model.state_dict()
-        return {name: local_tensor(value) for name, value in state.items() if isinstance(value, Tensor)}
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return what a node that joins needs besides the strategy's shared state, which has the trained weights."""
-        trained = {name for name, p in self.model.named_parameters(remove_duplicate=False) if p.requires_grad}
-        return {
-            "step": self.step,
-            "untrained": {name: tensor for name, tensor in self.tensors().items() if name not in trained},
-            "options": [optimizer_options(optimizer) for optimizer in self.optimizers],
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.step = state["step"]
-        self.load_tensors(state["untrained"])
-        for optimizer, options in zip(self.optimizers, state["options"], strict=True):
-            load_optimizer_options(optimizer, options)
+        """Return this worker's part of the final model, by name."""
 
     @torch.no_grad()
     def load_tensors(self, values: Mapping[str, Tensor]) -> None:
@@ -145,6 +140,30 @@ class ElasticLoop:
         tensors = self.tensors()
         for name, value in values.items():
             tensors[name].copy_(value)
+
+    @abstractmethod
+    def shared_state_dict(self) -> dict[str, Any]:
+        """Return what a joining node needs besides the model and the optimizer, such as the schedule."""
+
+    @abstractmethod
+    def load_shared_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of the main node's `shared_state_dict`."""
+
+    def complete_report(self, report: Report) -> Report:
+        """Add what only the loop knows of the open round, such as an overflow. It is called for every attempt."""
+        return report
+
+    def on_commit(self, record: JobRecord) -> None:
+        """Called when a strategy's round has been committed, before its result is applied."""
+        return
+
+    def skip_update(self) -> None:
+        """Leave out the update of the current step, as all other nodes do. With look-ahead, the strategy does that."""
+        return
+
+    def on_standby(self, record: JobRecord) -> None:
+        """Called often on the first worker while the node stands by, with the job's latest record."""
+        return
 
 
 def optimizer_options(optimizer: Optimizer) -> list[dict[str, Any]]:
@@ -203,26 +222,51 @@ class ElasticNode(ABC):
     with the job's state.
 
     Attributes:
-        id: See `Member.id`.
         is_main: Whether this is the main node.
         seed: Equal on the workers of this node, and different on other nodes.
-        record: The newest record whose state this node has had. Equal on its workers, and None until it has joined.
         adapter: A strategy may set this before `begin`.
-        has_left: Whether this node has left the job for good. The loop must then save and stop.
-        failure: Why it has left, unless it was told to, or its loop has ended before the job.
-        final_step: The number of the job's steps, once it has ended and this node has the final model, or needs none.
-        rounds_by_num_nodes: How many of the strategy's rounds this node has completed, by the number of nodes in them.
+        has_stood_by: Whether this node has waited outside the job.
     """
 
-    id: str
     is_main: bool
     seed: int
-    record: JobRecord | None = None
     adapter: JobAdapter | None = None
-    has_left = False
-    failure: str | None = None
-    final_step: int | None = None
-    rounds_by_num_nodes: Counter[int]
+    has_stood_by = False
+
+    @property
+    @abstractmethod
+    def id(self) -> str:
+        """See `Member.id`."""
+
+    @property
+    @abstractmethod
+    def step(self) -> int:
+        """The number of steps that the job has completed. It jumps when this node gets the job's state."""
+
+    @property
+    @abstractmethod
+    def record(self) -> JobRecord | None:
+        """The newest record whose state this node has had. Equal on its workers, and None until it has joined."""
+
+    @property
+    @abstractmethod
+    def has_left(self) -> bool:
+        """Whether this node has left the job for good. The loop must then save and stop."""
+
+    @property
+    @abstractmethod
+    def failure(self) -> str | None:
+        """Why it has left, unless it was told to, or its loop has ended before the job."""
+
+    @property
+    @abstractmethod
+    def final_step(self) -> int | None:
+        """The number of the job's steps, once it has ended and this node has the final model, or needs none."""
+
+    @property
+    @abstractmethod
+    def rounds_by_num_nodes(self) -> Counter[int]:
+        """How many of the strategy's rounds this node has completed, by the number of nodes in them."""
 
     @abstractmethod
     def wait_for_job(self) -> JobSpec:
@@ -249,14 +293,14 @@ class ElasticNode(ABC):
         """Whether a strategy has asked for one."""
 
     @abstractmethod
-    def begin(self, loop: ElasticLoop) -> None:
+    def begin(self, loop: Loop, setup: LoopSetup) -> None:
         """Call before the first step, once the checkpoint is loaded. This does not wait for other nodes."""
 
     @abstractmethod
     def begin_step(self) -> Assignment | None:
         """Return this node's part of the next step, or None if it has left or the job has no more steps.
 
-        Here a node joins, catches up, or sends the state to others. So this may overwrite the weights and `loop.step`.
+        Here a node gets the job's state, or sends it to others. So this may overwrite the weights and `step`.
         A node without a share stands by here, outside the job, and joins again later.
         Until `end_step` or `RepeatStep`, further calls return the same assignment.
 
@@ -266,22 +310,14 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
-    def planned_share(self, step: int) -> range:
-        """Return this node's positions in the global batch of a later step, unless a node joins or is lost first."""
+    def count(self, work: Work) -> None:
+        """Report `work` with the next commit. One worker may call this alone."""
 
     @abstractmethod
     def busy(self) -> AbstractContextManager[None]:
         """Return a block for long work that the job should wait for. Its time does not count toward any deadline.
 
         One worker may call this alone. Compiling needs no such block.
-        """
-
-    @abstractmethod
-    def request_standby(self, steps: int) -> None:
-        """Give up this node's share at the next commit, if the others can take the batch. Call after `membership`.
-
-        The node then waits in `begin_step` until `steps` steps have passed, a member is lost, or the job ends.
-        The main node cannot stand by.
         """
 
     @abstractmethod
@@ -308,10 +344,6 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the result of `state_dict`, before `begin`. It has no effect on other nodes than the main one."""
-
-    @abstractmethod
     def leave(self, failure: str | None = None) -> None:
         """Leave at the next step. One worker may call this alone, in any thread or signal handler.
 
@@ -322,13 +354,14 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
-    def finish(self, finish_strategy: Callable[[], None]) -> None:
+    def finish(self, finish_strategy: Callable[[], None], *, averages_buffers: bool = True) -> None:
         """Load the job's final model. On the main node, this ends the job for all.
 
         Another node only leaves, unless the main node ends the job too. `final_step` then stays None.
 
         Args:
             finish_strategy: Runs the strategy's last rounds.
+            averages_buffers: On the main node, whether buffers such as batch-norm statistics become the nodes' mean.
         """
 
     @abstractmethod

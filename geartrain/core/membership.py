@@ -2,10 +2,8 @@
 
 Sampling, churn and a dead node are one question, which the context answers. A strategy runs every round like this:
 
-    members = membership.start_round()
-    ...start the exchange on members.group, and later wait for it, catching RuntimeError...
-    if not membership.finish_round(succeeded):
-        ...undo the exchange, and repeat the round...
+    send(membership.start_round())                  # starts the exchange on `members.group`
+    membership.complete_round(wait, undo, send)
 
 At most one round is open at a time.
 """
@@ -13,12 +11,11 @@ At most one round is open at a time.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol, runtime_checkable
+from typing import Any, Protocol
 
 import torch.distributed as dist
-from torch import Tensor
 
 from geartrain.core.gradients.finite import UpdateNorms
 
@@ -41,7 +38,6 @@ class Members:
         norms: In an elastic job, collects what this worker sends and receives. If that is not finite, the round fails,
             and is repeated with `rejoined` on the node at fault.
         is_void: Whether no member has a finite contribution, so that the result must not be applied.
-        results: While a node catches up with an elastic job, collects the encoded result of each bucket, by its index.
     """
 
     group: dist.ProcessGroup
@@ -52,34 +48,18 @@ class Members:
     mixes_devices: bool = False
     norms: UpdateNorms | None = None
     is_void: bool = False
-    results: dict[int, dict[str, Any]] | None = None
 
 
 class SharedState(Protocol):
     """The state that is equal on all members at the start of a round, and that a worker which was away needs.
 
     It consists of tensors and the values and containers of `typed_json`. A new worker may lack some of the tensors,
-    such as an optimizer's moments. If the rounds average gradients, the entries "model" and "optimizer" hold what the
-    optimizer's steps change; see `Membership.log_mean`.
+    such as an optimizer's moments.
     """
 
     def shared_state_dict(self) -> dict[str, Any]: ...
 
     def load_shared_state_dict(self, state: dict[str, Any]) -> None: ...
-
-
-@runtime_checkable
-class ReplayableState(SharedState, Protocol):
-    """A shared state that can be brought up to date from an older copy, by the updates of the rounds since then.
-
-    Attributes:
-        updated_keys: The entries of `shared_state_dict` that the updates determine. The others should be small.
-    """
-
-    updated_keys: ClassVar[tuple[str, ...]]
-
-    def apply_update(self, update: dict[str, Any], read_mean: Callable[[Sequence[Tensor]], None]) -> None:
-        """Apply what a member has passed to `Membership.log_update`. `read_mean` writes its `mean` into tensors."""
 
 
 class Membership(ABC):
@@ -100,18 +80,19 @@ class Membership(ABC):
         this outside of the `except` block: the error keeps the connections of the failed operation open.
         """
 
-    def log_update(self, update: dict[str, Any], mean: Sequence[Tensor]) -> None:
-        """Report how the round that has just succeeded changes a `ReplayableState`. It is copied if anyone needs it.
+    def complete_round(
+        self, wait: Callable[[], bool], undo: Callable[[], None], send: Callable[[Members], None]
+    ) -> None:
+        """Repeat the open round until it has succeeded on all remaining members.
 
         Args:
-            update: What the change depends on, besides the result of the round.
-            mean: The flat tensors that hold that result, in the order of their buckets.
+            wait: Waits for the exchange, and returns False if that has raised `RuntimeError`.
+            undo: Restores the values from before the exchange.
+            send: Starts it again.
         """
-        return
-
-    def log_mean(self, parameters: Sequence[Tensor]) -> None:
-        """Report that the round that has just succeeded has averaged the gradients of `parameters`, in this order."""
-        return
+        while not self.finish_round(wait()):
+            undo()
+            send(self.start_round())
 
 
 class DelayableMembership(Membership):

@@ -5,7 +5,6 @@ It never needs the server. A node that it does not hear is gone, whichever link 
 
 from __future__ import annotations
 
-import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -13,8 +12,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.common.errors import NodeRefusedError
-from geartrain.common.job_record import Advice, EventKind, JobPhase, JobRecord, JobSpec, Member, Report, StandbyReason
-from geartrain.elastic import rules
+from geartrain.common.job_record import Advice, EventKind, JobPhase, JobRecord, JobSpec, Member, Report
+from geartrain.elastic.accounting import account_round, round_deadline
+from geartrain.elastic.admission import Admission, DownloadEstimate, add_member, recall_all
+from geartrain.elastic.checks import reload_after_skip, repair_drift, review_round
 from geartrain.elastic.heartbeat import (
     DISCOVERY_SECONDS,
     SILENCE_SECONDS,
@@ -37,16 +38,13 @@ from geartrain.elastic.protocol import (
     StepAction,
     random_id,
 )
-from geartrain.elastic.review import repair_drift
-from geartrain.elastic.standby import StandbySchedule
+from geartrain.elastic.record_shares import after_removal, assign_shares, balance_shares
 from geartrain.network.transport import JobTransport
 
 _MAX_START_SECONDS = 10.0  # for a server that accepts the connection, and then does not answer
-_START_TOGETHER_SECONDS = 2.0  # a node that is ready before the first step needs no download
+_START_TOGETHER_SECONDS = 2.0  # a node that is ready before the first step has little or nothing to download
 _MAX_FAILED_ROUNDS = 8  # in a row. A node leaves by itself after fewer failures of its own.
 _RECENT_ROUNDS = 32
-_PAUSES_BEFORE_RETRY = 50
-_JOINING_STATES = (NodeState.WAITING, NodeState.CATCHING_UP, NodeState.CAUGHT_UP)
 
 
 @dataclass
@@ -67,7 +65,6 @@ class Coordinator(RoundProtocol):
 
     Args:
         step: The steps that the loop has already completed.
-        origin: Identifies the initial state, if other nodes may have it without a download.
         saved: Fields of the `JobRecord` that come from a checkpoint.
         min_nodes: Training waits while the job has fewer nodes.
         review: See `JobAdapter.review`.
@@ -82,7 +79,6 @@ class Coordinator(RoundProtocol):
         spec: JobSpec,
         *,
         step: int = 0,
-        origin: str | None = None,
         saved: Mapping[str, Any] | None = None,
         timeout: float,
         min_nodes: int = 1,
@@ -92,14 +88,12 @@ class Coordinator(RoundProtocol):
     ) -> None:
         super().__init__(transport, node, timeout, clock)
         self.step = step
-        self._min_nodes = min_nodes
         self._review = review
         self._new_id = new_id
         self._presences: dict[str, Presence] = {}  # of the nodes that are alive or have left
         self._mentioned: set[str] = set()  # the nodes whose refusal or departure is an event
-        self._pause_requests: set[str] = set()  # the nodes for which the next commit announces a pause
         self._rival: str | None = None
-        self._standby = StandbySchedule()
+        self._admission = Admission(min_nodes)
         self._round: RoundStatus | None = None
         self._failed_rounds = 0
         self._recent_norms = deque[float](maxlen=_RECENT_ROUNDS)
@@ -116,14 +110,14 @@ class Coordinator(RoundProtocol):
             start_time=clock(),
             spec=spec,
             round_id=new_id(),
-            state_id=origin or new_id(),
+            state_id=new_id(),
             step=step,
             pause_step=step,
             members=(node,),
             time=clock(),
             **(saved or {}),
         )
-        self.latest = rules.assign_shares(record).with_event("joined", node, clock())
+        self.latest = assign_shares(record).with_event("joined", node, clock())
         transport.set_heartbeat(self._heartbeat)
 
     # --- steps --------------------------------------------------------------------------------------------------------
@@ -159,7 +153,7 @@ class Coordinator(RoundProtocol):
             return False
         if self._expects_nodes() and self._stopwatch.seconds < _START_TOGETHER_SECONDS:
             return False
-        record = self._with_joining(self.latest.replace(phase=JobPhase.TRAINING), _JOINING_STATES)
+        record = self._with_joining(self.latest.replace(phase=JobPhase.TRAINING))
         self._publish(self._with_advice(record))
         return True
 
@@ -189,14 +183,14 @@ class Coordinator(RoundProtocol):
                 return "pause"
         if self.latest.has_ended:
             return "train"
-        if self._num_nodes() < self._min_nodes and not is_finishing:
+        if self._num_nodes() < self._admission.min_nodes and not is_finishing:
             self._wait_for_nodes()
             return "wait"
         if self.latest.pause_step is not None and not self.latest.joining:
             self._publish(self.latest.replace(phase=JobPhase.TRAINING, pause_step=None))
         is_short_of_samples = len(self.latest.main.share) < (self.latest.spec.batch or 0)
         if len(self.latest.members) == 1 and is_short_of_samples:  # no other member needs to agree on the step
-            self._publish(rules.assign_shares(self.latest))
+            self._publish(assign_shares(self.latest))
         return "train"
 
     def _num_nodes(self) -> int:
@@ -215,10 +209,10 @@ class Coordinator(RoundProtocol):
         if self._stopwatch.seconds - self._short_of_nodes_since > self._timeout:
             raise JobLostError(f"it has waited {self._timeout:g} s for {self._describe_missing_nodes()}")
         standby = {node_id: reason for node_id, reason in record.standby.items() if reason != "late"}
-        self._publish(self._with_joining(record.replace(standby=standby), _JOINING_STATES))
+        self._publish(self._with_joining(record.replace(standby=standby)))
 
     def _describe_missing_nodes(self) -> str:
-        return f"{self._min_nodes} nodes, of which the job has {self._num_nodes()}{self._connection_error()}"
+        return f"{self._admission.min_nodes} nodes, of which the job has {self._num_nodes()}{self._connection_error()}"
 
     def _poll_end(self) -> StepAction:
         """Stay until the others have the final model, because nothing else could give it to them."""
@@ -229,7 +223,7 @@ class Coordinator(RoundProtocol):
 
     # --- joining ------------------------------------------------------------------------------------------------------
 
-    def waiting_nodes(self, states: Sequence[NodeState] = _JOINING_STATES) -> list[Presence]:
+    def waiting_nodes(self, states: Sequence[NodeState] = (NodeState.WAITING,)) -> list[Presence]:
         """Return the nodes in one of `states` that have accepted this job, and that it would let in."""
         with self._lock:
             self._listen()
@@ -243,45 +237,19 @@ class Coordinator(RoundProtocol):
             is_excluded = record.member(node_id) is not None or node_id in record.standby or node_id in record.evicted
             # The heartbeats of a node that hangs repeat the state that it had before.
             is_inactive = presence.activity is Activity.COMPUTING and presence.download is None
-            may_hang = is_inactive and self._standby.was_late(node_id)
+            may_hang = is_inactive and self._admission.was_late(node_id)
             if presence.main_id == self.node.id and presence.state in states and not is_excluded and not may_hang:
                 waiting.append(presence)
         return waiting
 
-    def awaited_downloads(self) -> set[str]:
-        """Return the IDs of the nodes for which the members pause, or are about to."""
+    def review_download(self, download: DownloadEstimate) -> None:
+        """Keep pausing for a joining node if that pays. Otherwise it stands by."""
         with self._lock:
-            return self._pause_requests | {node.id for node in self.latest.joining}
+            now = self._stopwatch.seconds
+            self._publish(self._admission.review_download(self.latest, download, now, self._clock()))
 
-    def request_pause(self, node_id: str, seconds: float = 0.0, exchange_seconds: float = 0.0) -> None:
-        """Pause for a node's download after the next commit, or keep pausing, if that pays. Otherwise it stands by.
-
-        See `rules.objection_to_pause` for the estimates.
-        """
-        with self._lock:
-            record = self.latest
-            waiting = {presence.node.id: presence.node for presence in self._waiting_nodes(record, _JOINING_STATES)}
-            if node_id not in waiting or record.is_finished:
-                return
-            node = waiting[node_id]
-            objection = rules.objection_to_pause(record, node, seconds, exchange_seconds)
-            if objection is None or len(record.members) < self._min_nodes:
-                if record.joiner(node_id) is None:
-                    self._pause_requests.add(node_id)
-                return
-            self._pause_requests.discard(node_id)
-            # A link may become faster. Nothing else makes a later attempt worthwhile, as fewer steps remain.
-            wait_steps = _PAUSES_BEFORE_RETRY * seconds / (record.step_seconds or seconds)
-            self._standby.add_requested(node_id, record.step + math.ceil(wait_steps))
-            record = record.without(node_id).with_event("postponed", node, self._clock(), objection)
-            self._publish(_on_standby(record, node, "costly"))
-
-    def _with_joining(self, record: JobRecord, states: Sequence[NodeState]) -> JobRecord:
+    def _with_joining(self, record: JobRecord, states: Sequence[NodeState] = (NodeState.WAITING,)) -> JobRecord:
         waiting = self._waiting_nodes(record, states)
-        for presence in self._waiting_nodes(record, _JOINING_STATES):
-            if presence.node.id in self._pause_requests and presence not in waiting:
-                waiting.append(presence)
-        self._pause_requests.clear()
         newcomers = [presence.node for presence in waiting if record.joiner(presence.node.id) is None]
         return record.replace(joining=(*record.joining, *newcomers))
 
@@ -291,19 +259,11 @@ class Coordinator(RoundProtocol):
             presence = self._presences.get(node.id)
             if presence is None or presence.state_id != self.latest.state_id:
                 continue
-            # One that is being repaired has the ID of the state, before it notices that it needs a download.
-            if presence.state in (*_JOINING_STATES, NodeState.LEFT):
-                self._standby.note_pause(node.id, self._wait.seconds)
-                record = rules.add_member(self.latest, presence.node, self._clock())
-                self._cancel_round(record if record.is_finished else rules.assign_shares(record))
-
-    def _admit_nodes_that_caught_up(self) -> None:
-        """The members are using their shares, so these nodes get none before the next commit."""
-        if self.latest.pause_step is not None or self.latest.end_step is not None:
-            return
-        for presence in self._waiting_nodes(self.latest, [NodeState.CAUGHT_UP]):
-            if presence.state_id == self.latest.state_id:
-                self._cancel_round(rules.add_member(self.latest, presence.node, self._clock()))
+            # One that was a member has the ID of the state, before it notices that it needs a download.
+            if presence.state in (NodeState.WAITING, NodeState.LEFT):
+                self._admission.note_pause(node.id, self._wait.seconds)
+                record = add_member(self.latest, presence.node, self._clock())
+                self._cancel_round(record if record.is_finished else assign_shares(record))
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
@@ -363,29 +323,28 @@ class Coordinator(RoundProtocol):
                 step = max(step, status.acknowledgement.step)
 
             recent_norm = max(self._recent_norms, default=0.0)
-            reviewed, is_accepted = rules.review_round(self.latest, reports, self._clock(), recent_norm)
+            reviewed, is_accepted = review_round(self.latest, reports, self._clock(), recent_norm)
             if is_accepted:
                 self._commit(reviewed, reports, step, ends_job)
                 return "apply"
-            self._cancel_round(rules.after_removal(reviewed))
+            self._cancel_round(after_removal(reviewed))
             return "discard"
 
     def _commit(self, record: JobRecord, reports: dict[str, Report], step: int, ends_job: bool) -> None:
         self._failed_rounds = 0
         if norms := [report.update_norm for report in reports.values() if report.update_norm]:
             self._recent_norms.append(max(norms))
-        has_new_members = any(member.id not in record.reports and not member.share for member in record.members)
-        has_new_members |= any(member.is_muted and not member.share for member in self.latest.members)
-        record = rules.account_round(record, reports, step, self._clock())
+        has_returning_member = any(member.is_muted and not member.share for member in self.latest.members)
+        record = account_round(record, reports, step, self._clock())
         record = record.replace(state_id=record.round_id, num_commits=record.num_commits + 1, reports=reports)
-        record = record.replace(is_uploading=bool(self._waiting_nodes(record, _JOINING_STATES)))
         if ends_job:
             record = self._with_final_downloads(record)
         else:
-            record = rules.reload_after_skip(repair_drift(record, reports, self._clock()), reports)
-            record = rules.assign_shares(record) if has_new_members else rules.balance_shares(record)
-            record = self._with_joining(self._with_standby(record, reports), [NodeState.WAITING])
-            record = self._with_advice(record)
+            record = reload_after_skip(repair_drift(record, reports, self._clock()), reports)
+            record = assign_shares(record) if has_returning_member else balance_shares(record)
+            if record.end_step is None:
+                record = self._admission.review_shares(record, self._stopwatch.seconds)
+            record = self._with_advice(self._with_joining(record))
         self._cancel_round(record.replace(pause_step=record.open_step if self._needs_pause(record) else None))
         self.record = self.latest
 
@@ -394,36 +353,15 @@ class Coordinator(RoundProtocol):
             return bool(record.joining)
         # Members whose rounds are delayed never stop between two steps, unless they are told to.
         has_leaving_member = any(member.id in record.standby for member in record.members)
-        return has_leaving_member or self._num_nodes() < self._min_nodes
+        return has_leaving_member or self._num_nodes() < self._admission.min_nodes
 
     def _with_final_downloads(self, record: JobRecord) -> JobRecord:
         """End the job, and offer its model to every node that needs it, has accepted the job and does not hang."""
         states = [state for state in NodeState if state is not NodeState.LEFT]
         record = self._with_joining(record.replace(phase=JobPhase.FINISHED, standby={}), states)
-        return record.replace(joining=tuple(node for node in record.joining if node.needs_final_model))
-
-    def _with_standby(self, record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
-        """Put the members that the others can do without on standby, so that no exchange depends on them.
-
-        They stay members until the step is complete, since that may have further rounds.
-        """
-        now = self._stopwatch.seconds
-        if record.spec.batch is None or record.end_step is not None:
-            return record
-        for member in record.members[1:]:
-            if member.local_samples is not None or member.id in record.standby:
-                continue
-            is_idle = self._standby.note_share(member.id, bool(member.share or member.next_share), now)
-            requested_steps = reports[member.id].standby_steps
-            if requested_steps:
-                proposed = rules.assign_shares(_on_standby(record, member, "requested"))
-                if sum(len(other.share) for other in proposed.at_step(record.open_step).members) == record.spec.batch:
-                    self._standby.add_requested(member.id, record.step + requested_steps)
-                    record = proposed
-            elif is_idle and sum(bool(other.share) for other in record.members) >= self._min_nodes:
-                self._standby.add_slow(member.id, record.step, now)
-                record = _on_standby(record, member, "slow")
-        return record
+        receivers = tuple(node for node in (*record.members[1:], *record.joining) if node.needs_final_model)
+        members = tuple(member for member in record.members if member not in receivers)
+        return record.replace(members=members, joining=receivers)
 
     def _with_advice(self, record: JobRecord) -> JobRecord:
         if self._review is None or record.end_step is not None:
@@ -431,13 +369,7 @@ class Coordinator(RoundProtocol):
         advice = self._review(record)
         if advice.change is not None:
             record = record.replace(exchange_change=advice.change).at_step(record.step)
-        for node_id in advice.recalled:
-            self._standby.add_requested(node_id, record.step)
-        for member in record.members:
-            if member.id in advice.standby:
-                self._standby.add_unhelpful(member.id, advice.trial_seconds, self._stopwatch.seconds)
-                record = _on_standby(record, member, "requested")
-        return rules.assign_shares(record) if advice.standby else record
+        return self._admission.follow_advice(record, advice, self._stopwatch.seconds)
 
     def _remove_members_on_standby(self) -> None:
         """If a delayed round is always open, they instead complete it early, and then say that they stand by."""
@@ -489,16 +421,15 @@ class Coordinator(RoundProtocol):
         wait.late_seconds += elapsed
         if Activity.BUSY in (activity, *map(self._activity_of, awaited)):
             wait.late_seconds = 0.0
-        deadline = rules.round_deadline(self.latest, self.step, self._computing_seconds)
+        deadline = round_deadline(self.latest, self.step, self._computing_seconds)
         if wait.late_seconds > deadline:
             self._leave_out(self._slowest(awaited), f"the job has waited {deadline:.0f} s for it, and continues")
             self._wait = _Wait()  # also if they were only joining
 
     def _leave_out(self, nodes: Sequence[Member], reason: str) -> None:
         for node in nodes:
-            self._standby.add_late(node.id, self._stopwatch.seconds)
             self._remove(node, "late", reason)
-            self._publish(_on_standby(self.latest, node, "late"))
+            self._publish(self._admission.leave_out(self.latest, node, self._stopwatch.seconds))
 
     def _describe_wait(self) -> str | None:
         now = self._stopwatch.seconds
@@ -526,15 +457,14 @@ class Coordinator(RoundProtocol):
             self._repeat_round()
         self._mention_errors()
         self._end_standby()
-        self._admit_nodes_that_caught_up()
 
     def _is_standby_over(self, node_id: str) -> bool:
-        # A node that has asked for a short standby may still be running its script, and must first notice it.
+        # A member that is recalled at once may still be running its step, and must first notice its standby.
         presence = self._presences.get(node_id)
-        is_busy = presence is not None and presence.state is NodeState.TRAINING
-        if is_busy and self.latest.standby[node_id] == "requested":
+        is_in_step = presence is not None and presence.state is NodeState.TRAINING
+        if is_in_step and self.latest.standby[node_id] != "late":
             return False
-        return self._standby.is_over(node_id, self.step, self._stopwatch.seconds)
+        return self._admission.is_standby_over(node_id, self._stopwatch.seconds)
 
     def _listen(self) -> None:
         self._stopwatch.update()
@@ -580,13 +510,13 @@ class Coordinator(RoundProtocol):
         if self._is_round_open and self._round is not None and status is not None and not status.is_abandoned:
             is_out_of_step = status.purpose != self._round.purpose
         has_ended = presence.state is NodeState.FINISHING and (is_out_of_step or presence.step < self.step)
-        has_lost_state = presence.state in _JOINING_STATES and presence.state_id != self.latest.state_id
+        has_lost_state = presence.state is NodeState.WAITING and presence.state_id != self.latest.state_id
         if has_ended and self.latest.end_step is None:
             self._remove(member, "left", "its training loop has ended")
         elif is_out_of_step and self.latest.end_step is None:
             self._remove(member, "repaired", "it was at another point of the training")
         elif is_out_of_step or has_lost_state or presence.state is NodeState.STANDBY:
-            self._cancel_round(rules.after_removal(self.latest.without(member.id)))
+            self._cancel_round(after_removal(self.latest.without(member.id)))
 
     def _remove(self, node: Member, kind: EventKind, detail: str = "") -> None:
         record = self.latest.without(node.id).with_event(kind, node, self._clock(), detail)
@@ -594,9 +524,8 @@ class Coordinator(RoundProtocol):
             self._publish(record)
             return
         self._failed_rounds = 0
-        # The nodes that were too slow may be needed now.
-        record = record.replace(standby={key: reason for key, reason in record.standby.items() if reason == "late"})
-        self._cancel_round(record if record.is_finished else rules.after_removal(record))
+        record = recall_all(record)
+        self._cancel_round(record if record.is_finished else after_removal(record))
 
     def _end_standby(self) -> None:
         standby = {}
@@ -637,7 +566,7 @@ class Coordinator(RoundProtocol):
             if record.phase is not JobPhase.STARTING:
                 record = record.with_event("left", record.main, self._clock(), error or "")
             record = record.replace(phase=JobPhase.STOPPED, members=(record.main,), joining=(), standby={})
-            self._cancel_round(rules.after_removal(record))
+            self._cancel_round(after_removal(record))
 
     def _raise_if_failed(self) -> None:
         if self.latest.failure is not None:
@@ -660,7 +589,3 @@ class Coordinator(RoundProtocol):
         if not self.is_healthy or self._rival is not None:
             return None
         return encode_heartbeat(self.node.name, self.latest)
-
-
-def _on_standby(record: JobRecord, node: Member, reason: StandbyReason) -> JobRecord:
-    return record.replace(standby={**record.standby, node.id: reason})

@@ -8,7 +8,7 @@ from typing import Any
 
 from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import JobPhase, JobRecord, JobSpec, Member, Report
-from geartrain.elastic import rules
+from geartrain.elastic.checks import advice_for, spec_differences
 from geartrain.elastic.heartbeat import (
     SILENCE_SECONDS,
     Header,
@@ -35,17 +35,12 @@ _MEMBER_STATES = (NodeState.TRAINING, NodeState.FINISHING)
 
 
 class Participant(RoundProtocol):
-    """See `RoundProtocol`. It sends heartbeats from the start, but asks to join only after `begin`.
-
-    Attributes:
-        can_catch_up: Whether this node downloads the state while the members train, so that they need not pause.
-    """
+    """See `RoundProtocol`. It sends heartbeats from the start, but asks to join only after `begin`."""
 
     def __init__(
         self, transport: JobTransport, node: Member, *, timeout: float, clock: Callable[[], float] = time.time
     ) -> None:
         super().__init__(transport, node, timeout, clock)
-        self.can_catch_up = False
         self._spec: JobSpec | None = None
         self._presence = Presence(node=node)
         self._activity = Activity.COMPUTING
@@ -55,12 +50,11 @@ class Participant(RoundProtocol):
         self._last_not_waiting = 0.0
         transport.set_heartbeat(self._heartbeat)
 
-    def begin(self, node: Member, spec: JobSpec, origin: str | None) -> None:
-        """Say what this node trains. `origin` identifies its initial state, which the main node may have too."""
+    def begin(self, node: Member, spec: JobSpec) -> None:
+        """Say what this node trains."""
         with self._lock:
             self.node = node
             self._spec = spec
-            self._presence = self._presence.replace(state_id=origin)
 
     def poll_job(self) -> JobSpec | None:
         """Return what the main node trains, or None while there is none."""
@@ -68,12 +62,11 @@ class Participant(RoundProtocol):
             record = self._read()
             return None if record is None or record.phase is JobPhase.STOPPED else record.spec
 
-    def adopt(self, record: JobRecord, *, can_continue: bool = True) -> None:
-        """Note that this node has downloaded the state of `record`, and whether it can train from there."""
+    def adopt(self, record: JobRecord) -> None:
+        """Note that this node has downloaded the state of `record`."""
         with self._lock:
             self.record = record
-            is_usable = can_continue and record.main_id == self._presence.main_id
-            self._announce(state_id=record.state_id if is_usable else None)
+            self._announce(state_id=record.state_id if record.main_id == self._presence.main_id else None)
 
     def request_download(self, request: DownloadRequest | None) -> None:
         """Ask the main node for the state, or stop asking."""
@@ -101,23 +94,23 @@ class Participant(RoundProtocol):
             return "train"
 
     def _poll_outside(self, record: JobRecord, is_finishing: bool) -> StepAction:
-        if self._presence.state in _MEMBER_STATES:  # it may have taken steps that the job has not
-            self._presence = self._presence.replace(state_id=None)
+        self._forget_own_state()
         is_at_end = record.end_step is not None or (record.spec.steps is not None and self.step >= record.spec.steps)
         if is_finishing and not is_at_end:
             return "quit"
         if self.node.id in record.standby:
             return "stand by"
-        if record.joiner(self.node.id) is not None:
-            self._announce(state=NodeState.WAITING)
-            return "wait" if self._has_state(record) else "download"
-        if self._has_state(record) and self.record is not None:
-            self._announce(state=NodeState.CAUGHT_UP)
-        else:
-            self._announce(state=NodeState.CATCHING_UP if self.can_catch_up else NodeState.WAITING)
-        return "wait"
+        self._announce(state=NodeState.WAITING)
+        return "wait" if record.joiner(self.node.id) is None or self._has_state(record) else "download"
+
+    def _forget_own_state(self) -> None:
+        """What a former member has computed by itself may differ from the job's state, whatever its ID says."""
+        if self._presence.state in _MEMBER_STATES:
+            self._presence = self._presence.replace(state_id=None)
 
     def _poll_end(self, record: JobRecord) -> StepAction:
+        if self.node.needs_final_model:
+            self._forget_own_state()
         if self._has_state(record) or not self.node.needs_final_model:
             self.record = record
             return "end"
@@ -267,13 +260,11 @@ class Participant(RoundProtocol):
         return record
 
     def _accept_job(self, spec: JobSpec, record: JobRecord) -> None:
-        if differences := rules.spec_differences(spec, record.spec):
-            lines = "".join(f"\n  {line}" for line in [*differences, *rules.advice_for(differences)])
+        if differences := spec_differences(spec, record.spec):
+            lines = "".join(f"\n  {line}" for line in [*differences, *advice_for(differences)])
             raise NodeRefusedError("the job trains something else:{}", lines)
-        # Two starts of a main node can have the same initial state, which this node has since left behind.
-        state_id = self._presence.state_id if self.record is None else None
         self._presence = self._presence.replace(
-            main_id=record.main_id, state=NodeState.STARTING, state_id=state_id, download=None
+            main_id=record.main_id, state=NodeState.STARTING, state_id=None, download=None
         )
 
     def _has_state(self, record: JobRecord) -> bool:

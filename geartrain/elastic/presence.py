@@ -15,8 +15,6 @@ class NodeState(StrEnum):
 
     STARTING = "starting"  # its loop is not ready, or it has not found a main node
     WAITING = "waiting"  # it wants the members to pause, so that it can download the state
-    CATCHING_UP = "catching up"  # it downloads the state and replays the updates while the members train
-    CAUGHT_UP = "caught up"  # it has done that, and can enter the open round
     TRAINING = "training"
     FINISHING = "finishing"  # it is a member whose loop has ended
     STANDBY = "standby"

@@ -11,8 +11,9 @@ is lost or repeated needs no special care.
     failure     Any other change of the members draws a new round ID, so that the open round can no longer be committed.
     joining     A commit lists the waiting nodes as `joining`. The members pause before their next step, until each of
                 those has downloaded the state from the main node, or has failed.
-                A node that has caught up while they train becomes a member without a share, and nobody pauses.
+                If the remaining steps would not repay that pause, the node stands by instead; see `admission.py`.
     standby     A node that is late, or too slow for a share, waits outside the job. The wait doubles each time.
+    end         The last commit lists the nodes that need the final model as `joining`, and they download it.
     restart     A main node has a new ID at each start. The others then download its state, even if that is older.
 """
 

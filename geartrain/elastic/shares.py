@@ -22,8 +22,8 @@ _MIN_MEASURED_STEPS = 5
 _MIN_MEASURED_SECONDS = 1.0
 _MAX_MEASURED_STEPS = 200
 
-_STANDBY_STEPS_PER_LOST_STEP = 50
-"""Trying a standby member again costs the job about one step in this many."""
+WAIT_PER_TRIAL_COST = 50
+"""A node on standby waits this many times as long as trying it again will delay the job, which so loses 2 % at most."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -255,4 +255,4 @@ class SpeedMeter:
         if len(recent) > 1:
             recent.remove(max(recent, key=lambda step: step.seconds / step.samples))
         measured = sum(step.samples for step in recent) / sum(step.seconds for step in recent)
-        return measured * (1 + self._standby_steps / _STANDBY_STEPS_PER_LOST_STEP)
+        return measured * (1 + self._standby_steps / WAIT_PER_TRIAL_COST)

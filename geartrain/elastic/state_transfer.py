@@ -8,26 +8,22 @@ from __future__ import annotations
 
 import math
 import os
-import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from geartrain.checkpoint.staging import stage_state
 from geartrain.common.devices import is_single_threaded
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.local_shards import local_tensor
-from geartrain.core.task.resident_memory import release_mapped_pages
 from geartrain.network.channel import Channel
 
 _TAG = 0
@@ -48,40 +44,27 @@ class PackedState:
     Attributes:
         structure: Its JSON.
         tensors: Its tensors, by checksum.
-        copied: The checksums of the tensors that belong to this object. The others are the model's or the optimizer's.
-        frozen: Those of the model's frozen parameters.
+        received: The checksums of the tensors that have travelled. The others are the model's or the optimizer's.
+        frozen: Those of the receiver's frozen parameters.
     """
 
     structure: bytes
     tensors: dict[str, Tensor]
-    copied: set[str] = field(default_factory=set)
+    received: set[str] = field(default_factory=set)
     frozen: set[str] = field(default_factory=set)
-
-    @property
-    def copied_bytes(self) -> int:
-        """The size of the tensors that belong to this object."""
-        return sum(self.tensors[checksum].nbytes for checksum in self.copied)
 
 
 @dataclass
 class SendProgress:
-    """How far the states for one receiver have got. Another thread may read it.
+    """How far a state has got. Another thread may read it.
 
     Attributes:
-        pending_bytes: What remains of the current state.
-        largest_bytes: The size of the largest state so far.
-        sent_bytes, seconds: What has arrived of all states, and the time that this took.
+        sent_bytes, seconds: What has arrived, and the time that this took.
     """
 
     pending_bytes: int = 0
-    largest_bytes: int = 0
     sent_bytes: int = 0
     seconds: float = 0.0
-
-    def expect(self, nbytes: int) -> None:
-        """Set the size of the current state."""
-        self.pending_bytes = nbytes
-        self.largest_bytes = max(self.largest_bytes, nbytes)
 
 
 def check_state(state: Mapping[str, Any]) -> None:
@@ -89,21 +72,16 @@ def check_state(state: Mapping[str, Any]) -> None:
     _dump_state(state, lambda tensor: {})
 
 
-def pack_state(
-    state: Mapping[str, Any], *, copy: bool, frozen: Iterable[Tensor] = (), owned: Iterable[Tensor] = ()
-) -> PackedState:
-    """Return `state` for `send_state`. Of a DTensor, it has the local shard.
+def pack_state(state: Mapping[str, Any], frozen: Iterable[Tensor] = ()) -> PackedState:
+    """Return `state` for `send_state`, without copying its tensors. Of a DTensor, it has the local shard.
 
     Args:
-        copy: Whether to copy the tensors to host memory, so that training can continue.
         frozen: The model's frozen parameters.
-        owned: Tensors that are copies already.
 
     Raises:
         ConfigurationError: If the state holds anything but tensors and plain values.
     """
     frozen_addresses = {local_tensor(tensor).data_ptr() for tensor in frozen}
-    owned_ids = {id(tensor) for tensor in owned}
     packed = PackedState(b"", {})
 
     def describe(value: Tensor) -> dict[str, Any]:
@@ -111,30 +89,13 @@ def pack_state(
         checksum = tensor_checksum(tensor)
         is_frozen = tensor.data_ptr() in frozen_addresses
         if checksum not in packed.tensors:
-            if id(value) in owned_ids:
-                packed.copied.add(checksum)
-            elif copy or is_single_threaded(tensor.device):
-                tensor = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
-                packed.copied.add(checksum)
+            if is_single_threaded(tensor.device):  # the sending thread cannot read it there
+                tensor = tensor.to("cpu", memory_format=torch.contiguous_format)
             packed.tensors[checksum] = tensor
-            if is_frozen:
-                packed.frozen.add(checksum)
-        elif not is_frozen:
-            packed.frozen.discard(checksum)
         return {"$tensor": [checksum, str(tensor.dtype), list(tensor.shape), is_frozen]}
 
     packed.structure = _dump_state(state, describe)
     return packed
-
-
-def stage_snapshot(state: PackedState) -> bool:
-    """Copy the tensors of `state` that training changes, to a temporary file if possible. Return if there was room."""
-    changing = {key: state.tensors[key] for key in state.tensors.keys() - state.frozen - state.copied}
-    copies = stage_state(changing, Path(tempfile.gettempdir()))
-    if copies is not None:
-        state.tensors.update(copies)
-        state.copied.update(copies)
-    return copies is not None
 
 
 def known_tensors(tensors: Iterable[Tensor], frozen: Iterable[Tensor]) -> PackedState:
@@ -158,7 +119,7 @@ def known_tensors(tensors: Iterable[Tensor], frozen: Iterable[Tensor]) -> Packed
 
 def unpack_state(packed: PackedState) -> dict[str, Any]:
     """Return the state that was received. Its tensors are new ones on the CPU, except for frozen parameters."""
-    unused = set(packed.copied)
+    unused = set(packed.received)
 
     def take(entry: list[Any]) -> Tensor:
         checksum, _, _, is_frozen = entry
@@ -173,22 +134,20 @@ def unpack_state(packed: PackedState) -> dict[str, Any]:
 
 
 def send_state(channel: Channel, peer: int, state: PackedState, progress: SendProgress) -> None:
-    """Send `state`, and remove its tensors as they leave. Raises `RuntimeError` if the peer is lost."""
+    """Send `state`. Raises `RuntimeError` if the peer is lost."""
     channel.send(peer, _TAG, state.structure)
     try:
         wanted = deque(state.tensors[checksum] for checksum in load_tagged_json(_receive_text(channel, peer)))
     except (ValueError, KeyError, TypeError) as error:
         raise RuntimeError(f"a peer has sent an invalid request: {error}") from error
-    state.tensors.clear()
     total_bytes = sum(tensor.nbytes for tensor in wanted)
-    progress.expect(total_bytes)
-    begin = time.monotonic() - progress.seconds
+    progress.pending_bytes = total_bytes
+    begin = time.monotonic()
     in_flight = deque[tuple[Future[None], Tensor]]()
 
     def wait_for_oldest() -> None:
         future, piece = in_flight.popleft()
         future.result()
-        release_mapped_pages(piece)
         progress.pending_bytes -= len(piece)
         progress.sent_bytes += len(piece)
         progress.seconds = time.monotonic() - begin
@@ -234,7 +193,7 @@ def receive_state(channel: Channel, peer: int, known: PackedState) -> PackedStat
     while messages:
         piece, message = messages.popleft()
         piece.numpy()[:] = np.asarray(message.result())
-    return PackedState(structure, {**known.tensors, **tensors}, copied=set(tensors), frozen=known.frozen)
+    return PackedState(structure, {**known.tensors, **tensors}, received=set(tensors), frozen=known.frozen)
 
 
 def _pieces(tensor: Tensor, total_bytes: int) -> Iterator[Tensor]:

@@ -13,6 +13,7 @@ from geartrain.common.job_record import Event, JobPhase, JobRecord, Member
 from geartrain.common.number_format import format_metric, format_throughput
 from geartrain.common.result import DisplayItem, Paragraph, as_text
 from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters
+from geartrain.elastic.admission import total_speed
 from geartrain.elastic.presence import NodeState, Presence
 
 JobState = Literal["not started", "training", "waiting for nodes", "stopped", "failed", "finished"]
@@ -223,8 +224,7 @@ def _with_pace(status: JobStatus, record: JobRecord) -> JobStatus:
     fastest = max(record.members, key=lambda member: member.speed or 0.0)
     if record.throughput and fastest.speed and len(record.members) > 1:
         # The job's throughput and the nodes' speeds are averages over different times, so they can disagree.
-        total_speed = sum(member.speed or fastest.speed for member in record.members)
-        speedup = min(record.throughput, total_speed) / fastest.speed
+        speedup = min(record.throughput, total_speed(record.members)) / fastest.speed
         status = replace(status, speedup=speedup, fastest_node=fastest.name)
     return status
 

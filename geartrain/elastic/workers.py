@@ -56,6 +56,7 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
         sums=dict(sums),
         is_delayed=any(report.is_delayed for report in reports),
         has_skipped=any(report.has_skipped for report in reports),
+        has_omitted_update=any(report.has_omitted_update for report in reports),
         samples=sum(report.samples for report in reports),
         compute_seconds=max(report.compute_seconds for report in reports),
         loss_sum=sum(report.loss_sum for report in reports),
@@ -74,7 +75,6 @@ def _merge_replicas(reports: Sequence[Report], shards: Sequence[int]) -> Replica
     terms = []
     norm = 0.0
     epsilon = 0.0
-    has_omitted_update = False
     for report, shard in zip(reports, shards, strict=True):
         if report.replica is None:
             return None
@@ -82,9 +82,8 @@ def _merge_replicas(reports: Sequence[Report], shards: Sequence[int]) -> Replica
         terms.append([value / num_copies for value in report.replica.projections])
         norm = math.hypot(norm, report.replica.norm / math.sqrt(num_copies))
         epsilon = max(epsilon, report.replica.epsilon)
-        has_omitted_update = has_omitted_update or report.replica.has_omitted_update
     projections = tuple(sum(values) for values in zip(*terms, strict=True))
-    return ReplicaSummary(projections=projections, norm=norm, epsilon=epsilon, has_omitted_update=has_omitted_update)
+    return ReplicaSummary(projections=projections, norm=norm, epsilon=epsilon)
 
 
 def _merge_losses(reports: Sequence[Report]) -> tuple[tuple[int, float, float], ...]:

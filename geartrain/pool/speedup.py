@@ -6,6 +6,7 @@ import statistics
 
 from geartrain.common.job_record import JobRecord
 from geartrain.common.number_format import format_duration
+from geartrain.elastic.admission import compute_seconds
 
 _MIN_TIMINGS = 4
 _NOISE = 0.05
@@ -14,8 +15,7 @@ _NOISE = 0.05
 class SpeedupMeter:
     """Compares the time of the steps in which other nodes took part with the main node's time for a step alone.
 
-    Every pause in those steps counts against the other nodes, even one for an evaluation. So do the steps during a
-    node's download, which slows the main node down.
+    Every pause in those steps counts against the other nodes, even one for an evaluation.
     """
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class SpeedupMeter:
         """Take the main node's newest record."""
         # A node may have come and gone between two of the records that this meter sees.
         joined = {event.name for event in record.events if event.kind == "joined" and event.node_id != record.main_id}
-        has_others = len(record.members) > 1 or bool(record.joining) or record.is_uploading
+        has_others = len(record.members) > 1 or bool(record.joining)
         self._is_shared = self._is_shared or has_others or not joined <= self._names
         self._names |= joined | {member.name for member in record.members[1:]}
         previous = self._previous
@@ -68,9 +68,8 @@ class SpeedupMeter:
         if is_timed:
             # A gain must hold even against the main node's faster steps, and a loss against its usual ones.
             fast, usual, _ = map(seconds_alone, statistics.quantiles(self._step_seconds_alone, method="inclusive"))
-        elif record.main.speed and record.spec.batch:
-            # A part of a batch often takes longer per sample than the whole, so this flatters the other machines.
-            fast = seconds_alone(record.spec.batch / record.main.speed)
+        elif (predicted := compute_seconds(record, [record.main])) is not None:  # which flatters the other machines
+            fast = seconds_alone(predicted)
             usual = fast
         else:
             return f"{machines}; {name} never trained alone, so the speedup is unknown"

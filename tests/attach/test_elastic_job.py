@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 import geartrain as gt
 from geartrain.attach.data.batch_source import BatchSource
-from geartrain.elastic import standby
+from tests.elastic.standby import standby_by_steps
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers, with_two_workers_on_second_node
 from tests.trainer.example_loops import (
@@ -88,11 +88,9 @@ def test_other_strategies_end_with_one_model(script, strategy, job_server, tmp_p
 @pytest.mark.parametrize("standby_steps", [8, pytest.param(100, marks=pytest.mark.slow)])
 def test_a_very_slow_node_stands_by_and_gets_the_final_model(standby_steps, job_server, tmp_path):
     def script(node):
-        standby.FIRST_STANDBY_STEPS = standby_steps
-        standby.STANDBY_PER_PAUSE = 0
-        standby.SECONDS_BEFORE_STANDBY = 0
         node.seconds_per_sample = 0.25 if node.index else 0.004
-        return epoch_loop(attach_ddp, node.on_batch)
+        with standby_by_steps(standby_steps):
+            return epoch_loop(attach_ddp, node.on_batch)
 
     assert_all_equal(run_nodes(script, job_server, tmp_path, join_step=1), epoch_loop(Unattached))
 

@@ -7,9 +7,9 @@ import pytest
 
 from geartrain.auto.review import JobReview, Limits
 from geartrain.auto.rule import BLOCKING, EXACT, LOOK_AHEAD
-from geartrain.common.job_record import JobRecord, JobSpec, Member
-from geartrain.elastic import rules
-from geartrain.elastic.standby import StandbySchedule
+from geartrain.common.job_record import Advice, JobRecord, JobSpec, Member
+from geartrain.elastic.admission import Admission, add_member
+from geartrain.elastic.record_shares import assign_shares, balance_shares
 
 BATCH = 48
 SMALL = 10**5
@@ -49,9 +49,9 @@ class Job:
         limits = Limits(gradient_bytes=self.gradient_bytes, allows_four_bits=True, allows_look_ahead=True)
         spec = JobSpec(strategy="ddp", batch=BATCH, steps=steps)
         main = Member(id="main", name="main", needs_share=True, **self.main)
-        record = rules.assign_shares(JobRecord(main_id="main", spec=spec, round_id="a", state_id="a", members=(main,)))
+        record = assign_shares(JobRecord(main_id="main", spec=spec, round_id="a", state_id="a", members=(main,)))
         review = JobReview()
-        standby = StandbySchedule()
+        admission = Admission(min_nodes=1)
         exchange = review.review(record, EXACT, limits).exchange
         lead = 0.0  # by which a step begins before the previous commit
         for step in range(steps):
@@ -59,12 +59,12 @@ class Job:
                 if (
                     record.member(name) is None
                     and step >= node.first_step
-                    and standby.is_over(name, step, self.seconds)
+                    and admission.is_standby_over(name, self.seconds)
                 ):
                     pause = 3 * node.link if step else 0.0
                     self.seconds += pause
-                    standby.note_pause(name, pause)
-                    record = rules.assign_shares(rules.add_member(record, Member(id=name, name=name), self.seconds))
+                    admission.note_pause(name, pause)
+                    record = assign_shares(add_member(record, Member(id=name, name=name), self.seconds))
             review.begin_step(record, step, exchange, self.seconds - lead)
             self.exchanges.append(exchange)
             self.sizes.append(len(record.members))
@@ -87,14 +87,13 @@ class Job:
 
             lead = link if exchange == LOOK_AHEAD and not is_hidden else 0.0
             members = tuple(each.replace(speed=speeds[each.id]) for each in record.members)
-            record = rules.balance_shares(record.replace(members=members, step=step + 1, time=commit).at_step(step + 1))
+            record = balance_shares(record.replace(members=members, step=step + 1, time=commit).at_step(step + 1))
             decision = review.review(record, exchange, limits)
             exchange = decision.exchange or exchange
-            for name in decision.recalled:
-                standby.add_requested(name, step)
+            advice = Advice(standby=decision.standby, trial_seconds=decision.trial_seconds, recalled=decision.recalled)
+            admission.follow_advice(record, advice, self.seconds)
             for name in decision.standby:
-                standby.add_unhelpful(name, decision.trial_seconds, self.seconds)
-                record = rules.assign_shares(record.without(name))
+                record = assign_shares(record.without(name))
         return self
 
 

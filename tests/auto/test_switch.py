@@ -121,7 +121,8 @@ def test_all_nodes_change_in_the_same_step_and_lose_no_update(server):
 def test_the_others_complete_a_change_in_which_a_node_fails(server, failing_step):
     class Surviving(ScriptedHooks):
         def before_step(self):
-            self._node._protocol._min_nodes = 1
+            if self._node.is_main:
+                self._node._session.coordinator._admission.min_nodes = 1
             super().before_step()
 
     class Failing(Surviving):

@@ -19,7 +19,8 @@ from geartrain.common.torch_compat import make_local_store, make_prefix_store
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from geartrain.core.trace.rank_log import RankLog
 from geartrain.elastic.heartbeat import read_presences, read_records
-from geartrain.elastic.node import JobNode
+from geartrain.elastic.node import Node
+from geartrain.elastic.session import NodeOptions
 from geartrain.network.channel import Transfers
 from geartrain.network.transport import PeerHeartbeat
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
@@ -69,7 +70,7 @@ class MemoryServer(ExitStack):
             self.transports = {**self.transports, address: transport}
         return transport
 
-    def create_context(self, *, is_main=None, min_nodes=1, timeout=60):
+    def create_context(self, *, is_main=None, min_nodes=1, timeout=60, needs_final_model=True):
         """Return the context of a new node with one worker. By default, the first is the main node."""
         recorder = RankLogRecorder(RankLog(0, "worker"))
         recorder.recording = False
@@ -91,7 +92,15 @@ class MemoryServer(ExitStack):
         with self.lock:
             if is_main is None:
                 is_main = not self.nodes
-            ctx.elastic = JobNode(ctx, recorder, self.connect, is_main=is_main, timeout=timeout, min_nodes=min_nodes)
+            options = NodeOptions(
+                connect=self.connect,
+                is_main=is_main,
+                name="node",
+                timeout=timeout,
+                min_nodes=min_nodes,
+                needs_final_model=needs_final_model,
+            )
+            ctx.elastic = Node(ctx, recorder, options)
             self.nodes.append(ctx.elastic)
         return ctx
 

@@ -117,7 +117,6 @@ class SimulatedNode:
 
     Args:
         sample_seconds: Returns the time for each sample of the next step.
-        catches_up: Whether it downloads the state while the members train.
 
     Attributes:
         outcome: None while it runs. Then "finished", "left", "killed", or the error.
@@ -148,9 +147,7 @@ class SimulatedNode:
         self._next_heartbeat = 0.0
         self.heard = {"main": {}, "node": {}, "machine": {}}
 
-        catches_up = options.pop("catches_up", False)
         node = Member(id=self.id, name=self.id, **options)
-        origin = None if checkpoint else "initial"
         shared = {"timeout": timeout, "clock": lambda: job.now}
         transport = _Transport(self)
         if is_main:
@@ -159,15 +156,13 @@ class SimulatedNode:
                 node,
                 self._spec,
                 step=len(checkpoint),
-                origin=origin,
                 min_nodes=min_nodes,
                 new_id=job.new_id,
                 **shared,
             )
         else:
             self.protocol = Participant(transport, node, **shared)
-            self.protocol.begin(node, self._spec, origin)
-            self.protocol.can_catch_up = catches_up
+            self.protocol.begin(node, self._spec)
         self._program = self._main()
         self._background = iter(())
 
@@ -252,7 +247,7 @@ class SimulatedNode:
                 take_steps = self._look_ahead if self._job.looks_ahead else self._step
                 yield from self._finish() if is_finishing else take_steps()
                 continue
-            if action == "download" or (action == "wait" and not self.is_main and self.protocol.can_catch_up):
+            if action == "download":
                 self._download()
             elif action == "stand by":
                 yield from self._stand_by()
@@ -266,8 +261,6 @@ class SimulatedNode:
         self.protocol.node = self.protocol.node.replace(speed=self._meter.speed)
 
     def _download(self):
-        if self.protocol.latest is None:
-            return
         main = self._job.nodes[self.protocol.latest.main_id]
         record = main.protocol.record
         if main.is_connected and self.is_connected and record is not None and len(main.model) == record.step:

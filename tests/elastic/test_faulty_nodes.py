@@ -71,7 +71,8 @@ def run_job(strategy, fault, num_nodes=2, steps=STEPS, initial_scale=None):
         try:
             with gt.attach(model, loop.optimizer, strategy=strategy, ctx=ctx, scaler=scaler) as job:
                 for loop.step in job.steps(steps):
-                    ctx.elastic._protocol._min_nodes = 1  # they start together, but one may go on alone
+                    if ctx.elastic.is_main:  # they start together, but it may go on alone
+                        ctx.elastic._session.coordinator._admission.min_nodes = 1
                     batch = BATCHES[index, loop.step] * (fault(loop) or 1)
                     loop.optimizer.zero_grad()
                     scaler.scale(loss_of(model, batch)).backward()

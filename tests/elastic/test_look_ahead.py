@@ -23,13 +23,13 @@ import geartrain as gt
 from geartrain.attach import hook_dispatch
 from geartrain.checkpoint.files import checkpoint_path
 from geartrain.checkpoint.manager import CheckpointConfig
-from geartrain.elastic import standby
-from geartrain.elastic.driver import ElasticDriver
+from geartrain.elastic.rounds import Rounds
 from geartrain.strategies import parse
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from tests.comm.gradients import plain_look_ahead as plain
 from tests.elastic.memory import MemoryServer
+from tests.elastic.standby import standby_by_steps
 from tests.elastic.test_node import PATIENCE, in_thread, wait_until
 from tests.trainer import shared_job
 from tests.trainer.shared_job import BATCH, LENGTHS, SIZE
@@ -147,7 +147,7 @@ class TaskNode(Node, gt.Callback):
         super().__init__(job, plan)
         strategy = parse(job.strategy)
         task = shared_job.make_task(
-            lambda model, indices: self.loss(model, indices, self.ctx.elastic._loop.step),
+            lambda model, indices: self.loss(model, indices, self.ctx.elastic.step),
             max_grad_norm=0.5,
             lr_scheduler=make_scheduler,
             after_step=self.after_step,
@@ -240,18 +240,19 @@ class Job:
         self.strategy = strategy
         self.checkpoints = checkpoints
         self._records = {}
-        original = ElasticDriver.on_taken_commit
+        commit_round = Rounds._commit_round
 
-        def on_commit(driver, record):
-            if driver.node.is_main:
+        def commit_and_note(rounds, membership, *arguments):
+            is_committed = commit_round(rounds, membership, *arguments)
+            if is_committed and rounds._session.options.is_main and membership.taken_report is not None:
+                record = rounds._position.record
                 self._records[record.step - 1] = record
-            original(driver, record)
+            return is_committed
 
-        short_standby = {"FIRST_STANDBY_STEPS": 4, "STANDBY_PER_PAUSE": 0, "SECONDS_BEFORE_STANDBY": 0}
         with (
             MemoryServer() as self.server,
-            mock.patch.multiple(standby, **short_standby),
-            mock.patch.object(ElasticDriver, "on_taken_commit", on_commit),
+            standby_by_steps(4),
+            mock.patch.object(Rounds, "_commit_round", commit_and_note),
         ):
             self.nodes = [node_class(self, plan) for plan in plans]
             for future in [in_thread(node.run) for node in self.nodes]:

@@ -1,4 +1,4 @@
-"""`JobNode` between threads, with a loop and a strategy that only add up the indices of their samples."""
+"""`Node` between threads, with a loop and a strategy that only add up the indices of their samples."""
 
 import copy
 import gc
@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import Future
 from contextlib import closing, suppress
+from dataclasses import replace
 
 import pytest
 import torch
@@ -13,12 +14,14 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain.common.errors import NodeRefusedError, RunError
-from geartrain.common.job_record import JobSpec, Report
+from geartrain.common.job_record import JobSpec
 from geartrain.common.torch_compat.compiler import is_any_thread_compiling
-from geartrain.core.elastic import ElasticLoop, RepeatStep
-from geartrain.elastic import rules, session, standby
+from geartrain.core.elastic import LoopSetup, NodeCapacity, RepeatStep, Work
+from geartrain.elastic import admission, coordinator, session
 from geartrain.network.group import to_message
 from tests.elastic.memory import MemoryServer
+from tests.elastic.model_loop import ModelLoop
+from tests.elastic.standby import Dismissal
 
 BATCH = 8
 STEPS = 8
@@ -80,32 +83,36 @@ class Summation(nn.Module):
 class SummingNode:
     """Starts to train at once. `hooks` has functions to call once, each in the middle of its step."""
 
-    def __init__(self, server, hooks=None, *, repeats_steps=True, stop=STEPS, checkpoint=None, **options):
+    def __init__(self, server, hooks=None, *, repeats_steps=True, stop=STEPS, checkpoint=None, data_id=None, **options):
         ctx = server.create_context(**options)
         self.node = ctx.elastic
         self.models = nn.ModuleList(Summation(ctx) for _ in range(1 if repeats_steps else 2))
         spec = JobSpec(strategy="sum", batch=BATCH, steps=STEPS, repeats_steps=repeats_steps)
-        self.loop = ElasticLoop(self.models, [], spec)
+        setup = LoopSetup(model=self.models, optimizers=[], spec=spec, capacity=NodeCapacity(data_id=data_id))
+        self.local_positions = []
         self._hooks = dict(hooks or {})
         self._stop = stop
         if checkpoint is not None:
-            self.loop.step, weights, node_state = checkpoint
+            step, weights, node_state = checkpoint
             self.models.load_state_dict(weights)
-            self.node.load_state_dict(node_state)
-        self.node.begin(self.loop)
+            setup = replace(setup, step=step, saved=node_state)
+        self.node.adapter = Dismissal()
+        self.node.begin(ModelLoop(self.models), setup)
         self.transport = server.transports[self.node.id]
         self._future = in_thread(self._train)
 
     def _train(self):
         try:
-            while self.loop.step < self._stop and (assignment := self.node.begin_step()) is not None:
+            while self.node.step < self._stop and (assignment := self.node.begin_step()) is not None:
                 self._hooks.pop(assignment.step, lambda node: None)(self)
+                self.local_positions.append(assignment.local_position)
+                self.node.count(Work(local_position=10 * (assignment.step + 1)))
                 first = assignment.step * BATCH
                 with suppress(RepeatStep):
                     for model in self.models:
                         model.add(sum(range(first + assignment.start, first + assignment.stop)))
                     self.node.end_step()
-            self.checkpoint = (self.loop.step, self.models.state_dict(), self.node.state_dict())
+            self.checkpoint = (self.node.step, self.models.state_dict(), self.node.state_dict())
             self.node.finish(lambda: None)
         finally:
             self.node.close()
@@ -128,7 +135,7 @@ def server():
         yield server
 
 
-def start_pair(server, first_hooks=None, second_hooks=None, *, first_stop=STEPS, stop=STEPS, **options):
+def start_pair(server, first_hooks=None, second_hooks=None, *, first_stop=STEPS, stop=STEPS, data_id=None, **options):
     """Start two nodes, of which the second joins for step 1."""
     is_training = threading.Event()
 
@@ -138,7 +145,7 @@ def start_pair(server, first_hooks=None, second_hooks=None, *, first_stop=STEPS,
 
     first = SummingNode(server, {0: wait_for_second, **(first_hooks or {})}, stop=first_stop, is_main=True, **options)
     assert is_training.wait(PATIENCE)
-    return first, SummingNode(server, second_hooks, stop=stop, **options)
+    return first, SummingNode(server, second_hooks, stop=stop, data_id=data_id, **options)
 
 
 def wait_for_waiting_node(node):
@@ -154,7 +161,7 @@ def test_a_late_node_gets_all_models_and_takes_a_share(server, repeats_steps):
 
 
 @pytest.mark.parametrize("repeats_steps", [True, False])
-def test_a_node_that_was_cut_off_in_a_step_catches_up(server, repeats_steps):
+def test_a_node_that_was_cut_off_in_a_step_gets_the_state_again(server, repeats_steps):
     has_begun = threading.Event()
     has_continued = threading.Event()
 
@@ -176,7 +183,8 @@ def test_a_node_that_was_cut_off_in_a_step_catches_up(server, repeats_steps):
 
 
 def test_a_node_completes_all_rounds_of_its_step_before_it_stands_by(server):
-    first, second = start_pair(server, None, {3: lambda node: node.node.request_standby(100)}, repeats_steps=False)
+    dismiss = {3: lambda node: node.node.adapter.node_ids.add(server.nodes[1].id)}
+    first, second = start_pair(server, dismiss, repeats_steps=False)
     assert first.totals() == second.totals() == [expected_total(STEPS)] * 2
     assert second.node.rounds_by_num_nodes == {2: 3 * 2}
 
@@ -230,7 +238,7 @@ def test_the_others_follow_a_restarted_main_node_to_its_older_checkpoint(server,
     saved = []
 
     def save(node):
-        saved.append((node.loop.step, copy.deepcopy(node.models.state_dict()), node.node.state_dict()))
+        saved.append((node.node.step, copy.deepcopy(node.models.state_dict()), node.node.state_dict()))
 
     first, second = start_pair(server, {2: save, 5: lambda node: 1 / 0}, repeats_steps=repeats_steps)
     with pytest.raises(ZeroDivisionError):
@@ -264,8 +272,8 @@ def test_only_the_main_node_can_end_the_job_early(server, repeats_steps):
 @pytest.mark.extended
 @pytest.mark.parametrize("is_announced", [False, True])
 def test_a_node_that_hangs_is_left_out_and_rejoins_unless_it_has_announced_its_work(server, monkeypatch, is_announced):
-    monkeypatch.setattr(rules, "round_deadline", lambda *arguments: 0.3)
-    monkeypatch.setattr(standby, "FIRST_BACKOFF_SECONDS", 0.0)
+    monkeypatch.setattr(coordinator, "round_deadline", lambda *arguments: 0.3)
+    monkeypatch.setattr(admission, "FIRST_BACKOFF_SECONDS", 0.0)
     monkeypatch.setattr("geartrain.network.channel._WAITING_SECONDS", 0.05)
 
     def hang(node):
@@ -299,20 +307,19 @@ def test_the_errors_of_other_nodes_appear_on_the_main_node(server, caplog):
     assert "bad image" in caplog.text and "no peft" in caplog.text
 
 
-def test_the_main_node_saves_and_returns_the_positions_of_others_in_their_own_data(server, monkeypatch):
-    def introduce(loop, node):
-        return node if node.id == server.nodes[0].id else node.replace(data_id="laptop")
-
-    loaded = []
-    monkeypatch.setattr(ElasticLoop, "introduce", introduce)
-    monkeypatch.setattr(ElasticLoop, "report", lambda loop: Report(local_position=10 * (loop.step + 1)))
-    monkeypatch.setattr(ElasticLoop, "load_local_position", lambda loop, position: loaded.append(position))
-    first, second = start_pair(server, first_stop=3)
+def test_the_main_node_saves_and_returns_the_positions_of_others_in_their_own_data(server):
+    first, second = start_pair(server, first_stop=3, data_id="laptop")
     assert second.totals() == first.totals()
     server.nodes.clear()
-    for node in [SummingNode(server, checkpoint=first.checkpoint, min_nodes=2), SummingNode(server)]:
-        assert node.totals() == [expected_total(STEPS)]
-    assert loaded == [30]
+    main = SummingNode(server, checkpoint=first.checkpoint, min_nodes=2)
+    other = SummingNode(server, data_id="laptop")
+    assert main.totals() == other.totals() == [expected_total(STEPS)]
+    assert other.local_positions == [30] + [None] * (STEPS - 4)
+
+
+def test_a_member_whose_weights_differ_at_the_end_gets_those_of_the_main_node(server):
+    first, second = start_pair(server, None, {STEPS - 1: lambda node: node.models[0].total.data.add_(1)})
+    assert first.totals() == second.totals() == [expected_total(STEPS)]
 
 
 @pytest.mark.extended

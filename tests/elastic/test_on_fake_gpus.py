@@ -10,7 +10,6 @@ import geartrain as gt
 from geartrain.comm import offload_plan
 from geartrain.common import devices
 from geartrain.common.errors import ConfigurationError
-from geartrain.elastic import replay
 from tests.fake_cuda import activity, streams
 from tests.fake_cuda.processes import run_nodes_with_fake_gpus, with_fake_gpu
 from tests.job_server import start_server
@@ -124,7 +123,6 @@ def test_only_the_training_thread_uses_an_apple_gpu(strategy, gpu_loops, tmp_pat
 
     def node(index):
         imitate_apple_gpu()
-        replay.MIN_REPLAY_BYTES = 0
         sizes = []
 
         def on_forward(size):

@@ -8,11 +8,11 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import JobPhase
+from geartrain.elastic.accounting import MIN_DEADLINE_SECONDS
+from geartrain.elastic.admission import FIRST_BACKOFF_SECONDS
 from geartrain.elastic.heartbeat import PROTOCOL_VERSION, SILENCE_SECONDS, encode_heartbeat
 from geartrain.elastic.presence import Activity, MachineReport
 from geartrain.elastic.protocol import JobLostError
-from geartrain.elastic.rules import MIN_DEADLINE_SECONDS
-from geartrain.elastic.standby import FIRST_BACKOFF_SECONDS
 from tests.elastic.simulated_job import BATCH, SimulatedJob
 
 NODE_FAULTS = ["kill", "leave", "raise", "hang", "freeze", "disconnect", "fill disk"]
@@ -62,7 +62,7 @@ def end_and_restart(job, fault, victim):
     else:
         victim.error = OSError("no space left on device" if fault == "fill disk" else "unreadable sample")
     if not victim.is_main:
-        job.start(catches_up=job.random.random() < 0.3)
+        job.start()
         return
     job.run_until(lambda: victim.outcome is not None)
     if victim.outcome != "finished":
@@ -250,28 +250,6 @@ def test_the_first_step_never_waits_long_for_a_machine(state, seconds):
     start_main_beside_machine(job, state)
     job.run_until(lambda: job.record.phase is JobPhase.TRAINING)
     assert job.now == pytest.approx(seconds, abs=0.3)
-
-
-def test_a_node_that_catches_up_makes_nobody_pause():
-    job = SimulatedJob(repeats_steps=False)
-    main = job.start_main(sample_seconds=lambda: 0.1)
-    train_to(job, main, 2)
-    other = job.start(catches_up=True)
-    job.run_until(lambda: job.record.pause_step is not None or any(other.shares.values()))
-    assert job.record.pause_step is None
-
-
-def test_the_record_says_while_a_node_catches_up():
-    job = SimulatedJob(repeats_steps=False)
-    main = job.start_main(sample_seconds=lambda: 0.1)
-    train_to(job, main, 2)
-    other = job.start(catches_up=True)
-    job.run_until(main.protocol.waiting_nodes)
-    other.hang(10, Activity.BUSY)
-    train_more(job, 2)
-    assert job.record.is_uploading
-    job.run_until(lambda: any(other.shares.values()))
-    assert not job.record.is_uploading
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

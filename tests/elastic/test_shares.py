@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from geartrain.common.job_record import JobRecord, JobSpec, Member
 from geartrain.core.splits import share_ranges
-from geartrain.elastic.rules import assign_shares
+from geartrain.elastic.record_shares import assign_shares
 from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 SPEEDS = st.floats(0.01, 100)

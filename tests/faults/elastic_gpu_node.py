@@ -1,7 +1,7 @@
 """One node of the jobs in `test_elastic_on_gpus.py`: python -m tests.faults.elastic_gpu_node INDEX WORKERS JOBS
 
 It is a launch of its own, whose ranks reach the server over real sockets. Node 0 begins each job alone, and node 1
-always joins the same round, by replaying those before it if it can. Later, one exchange fails and is repeated.
+always joins the same round. Later, one exchange fails and is repeated.
 """
 
 import contextlib
@@ -10,7 +10,6 @@ import os
 import sys
 import time
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -20,16 +19,14 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.elastic import replay
-from geartrain.elastic.node import JobNode
-from geartrain.elastic.presence import NodeState
+from geartrain.elastic.node import Node
+from geartrain.elastic.rounds import Rounds
 from geartrain.elastic.shares import SpeedMeter
 from tests.fake_cuda import kernels
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
 
 STEPS = 16
 REQUEST_STEP = 2
-JOIN_STEP = 6
 OVERFLOW_STEP = 8
 FAILURE_STEP = 12
 BATCH = 16
@@ -58,10 +55,9 @@ class NodeScript:
 
     @contextlib.contextmanager
     def installed(self):
-        begin_step = JobNode.begin_step
-        finish_round = JobNode.finish_round
-        commit_final_model = JobNode._commit_final_model
-        load_state = JobNode._load_state
+        begin_step = Node.begin_step
+        finish_round = Rounds.finish_round
+        buffers = Node._buffers
 
         def begin_and_wait(node):
             assignment = begin_step(node)
@@ -70,42 +66,32 @@ class NodeScript:
                 self._before_step(node)
             return assignment
 
-        def fail_once(node, membership, succeeded):
+        def fail_once(rounds, membership, succeeded):
             if self.index == 1 and self.step >= FAILURE_STEP and not self.has_failed:
                 self.has_failed = True
                 succeeded = False
-            return finish_round(node, membership, succeeded)
+            return finish_round(rounds, membership, succeeded)
 
-        def load_and_stay_out(node, state):
-            if node._is_replayable and state["loop"]["step"] < JOIN_STEP:
-                state["can_continue"] = False
-            load_state(node, state)
+        def record_before_the_end(node):
+            self._record(node, STEPS)  # the final download would make different replicas equal
+            return buffers(node)
 
-        def record_and_commit(node):
-            self._record(node, STEPS)  # that commit would make different replicas equal
-            commit_final_model(node)
-
-        methods = {"begin_step": begin_and_wait, "finish_round": fail_once, "_commit_final_model": record_and_commit}
-        with mock.patch.multiple(JobNode, _load_state=load_and_stay_out, **methods):
+        with (
+            mock.patch.multiple(Node, begin_step=begin_and_wait, _buffers=record_before_the_end),
+            mock.patch.object(Rounds, "finish_round", fail_once),
+        ):
             yield
 
     def _before_step(self, node):
         if self.step in (OVERFLOW_STEP, OVERFLOW_STEP + 1):
             self._record(node, self.step)
-        if self.index == 0:
-            wait_until(lambda: all(upload.future.done() for upload in node._uploads._uploads.values()))
-        if self.index == 1 or os.environ["RANK"] != "0":
-            return
-        waiting = partial(node._protocol.waiting_nodes, list(NodeState))
-        if self.step == REQUEST_STEP:
+        if self.index == 0 and os.environ["RANK"] == "0" and self.step == REQUEST_STEP:
             Path(f"{self.name}-running").touch()
-            wait_until(lambda: any(peer.download or peer.state is NodeState.WAITING for peer in waiting()))
-        if self.step == JOIN_STEP:  # a node that has caught up enters the round of this step
-            wait_until(lambda: len(node._protocol.latest.members) > 1)
+            wait_until(node.waiting_nodes)
 
     def _record(self, node, step):
         tensors = node._loop.tensors()
-        values = [tensors[name].flatten().cpu() for name, _ in node._loop.model.named_parameters()]
+        values = [tensors[name].flatten().cpu() for name, _ in node._setup.model.named_parameters()]
         self.weights[step] = torch.cat(values).tolist()
         self.events.update(event.kind for event in node.record.events)
 
@@ -193,7 +179,6 @@ def run_loop(script, strategy, device, invite):
 
 def run_rank(index, cases):
     os.environ["GEARTRAIN_MAIN"] = str(int(index == 0))
-    replay.MIN_REPLAY_BYTES = 0
     SpeedMeter.speed = None  # so that all runs have the same shares
     if any(case.devices[index].endswith("without float64") for case in cases):
         kernels.unsupported_dtypes.add(torch.float64)

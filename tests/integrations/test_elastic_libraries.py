@@ -210,7 +210,7 @@ def test_lightning_saves_if_it_loses_the_job_in_the_last_round(strategy, job_ser
     def script(node):
         def on_batch(job, rows):
             elastic = job.ctx.elastic
-            elastic._commit_final_model = lambda: elastic._leave_job("the server is gone")
+            elastic._buffers = lambda: elastic._session.leave_job("the server is gone") or {}
 
         node.on_batch = on_batch
         call("lightning_trainer", node, strategy=strategy)

@@ -10,7 +10,7 @@ OTHER = Member(id="b", name="laptop")
 START_SECONDS = 20
 
 
-def describe(*phases, upload=()):
+def describe(*phases):
     """Each phase has a number of steps, their duration, and whether the other node takes part."""
     meter = SpeedupMeter()
     record = JobRecord(main_id="a", spec=JobSpec(strategy="ddp", batch=8), round_id="r", state_id="s", members=(MAIN,))
@@ -20,7 +20,6 @@ def describe(*phases, upload=()):
             members = (MAIN, OTHER) if is_shared else (MAIN,)
             step = record.step + 1
             record = record.replace(step=step, num_commits=step, time=record.time + seconds, members=members)
-            record = record.replace(is_uploading=step in upload)
             meter.update(record)
             meter.update(record)
     return meter.describe(record.time)
@@ -48,11 +47,6 @@ def test_node_that_left_between_two_records_is_counted():
     meter = SpeedupMeter()
     meter.update(record.with_event("joined", MAIN, 0).with_event("joined", OTHER, 0).replace(step=9, num_commits=9))
     assert meter.describe(1.0).startswith("2 machines, but")
-
-
-def test_steps_that_a_download_slows_down_are_not_the_speed_alone():
-    phases = [(4, 1, False), (20, 2, False), (100, 1, True)]  # 164 s against 144 s
-    assert "slower" in describe(*phases, upload=range(6, 26))
 
 
 def test_script_without_training_has_no_verdict():

@@ -242,7 +242,6 @@ class ShardedLoader:
             factors = driver.assign(microbatches, num_job_samples)
             if self._is_loss_summed:
                 factors = self._factors_for_sums(factors, samples, microbatches)
-            driver.note_loaded_step(ends_epoch=ends_epoch)
             driver.on_step_end = partial(self._advance, samples)
             ticket = driver.num_ended_steps
             driver.dispatcher.has_batch = True

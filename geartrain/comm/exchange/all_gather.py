@@ -10,7 +10,7 @@ from torch import Tensor
 
 from geartrain.comm.codecs.base import Codec, Payload, at_least_fp32, pack_bytes, unpack_bytes
 from geartrain.comm.exchange.aggregators import Aggregator
-from geartrain.comm.exchange.base import EncodedSum, Exchange, Phases, Reduction
+from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Gather, Transfer
 
 
@@ -57,8 +57,6 @@ def _sum_rows(reduction: Reduction, rows: Tensor, own: Payload) -> None:
     reduction.for_each(ranks[1:], lambda rank: codec.add(_unpack(rows[rank], own), spec, total))
     if total is not reduction.flat:
         reduction.flat.copy_(total)
-    if reduction.keeps_result:
-        reduction.result = EncodedSum([_unpack(rows[rank], own) for rank in ranks], spec, total.dtype)
 
 
 def _aggregate_rows(reduction: Reduction, rows: Tensor, own: Payload) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from geartrain.comm.codecs.base import Codec
 from geartrain.comm.collectives.registry import NATIVE_ALGORITHM_NAME
 from geartrain.comm.exchange.aggregators import Aggregator
-from geartrain.comm.exchange.base import EncodedSum, Exchange, Phases, Reduction
+from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Sum
 
 
@@ -41,7 +41,5 @@ class AllReduce(Exchange):
         def finish() -> None:
             reduction.codec.observe_sum(payload, reduction.spec, reduction.state)
             reduction.codec.decode(payload, reduction.spec, reduction.flat)
-            if reduction.keeps_result:
-                reduction.result = EncodedSum([payload], reduction.spec, reduction.flat.dtype)
 
         return finish

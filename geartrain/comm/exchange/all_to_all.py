@@ -27,7 +27,7 @@ from geartrain.comm.codecs.base import (
     unpad_tensors,
 )
 from geartrain.comm.exchange.aggregators import Aggregator
-from geartrain.comm.exchange.base import EncodedSum, Exchange, Phases, Reduction
+from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Gather, Transfer, Transpose
 
 
@@ -83,8 +83,6 @@ class AllToAll(Exchange):
         def finish() -> None:
             result = _decode_rows(codec, received, payload, padded_spec)
             unpad_tensors(result, reduction.spec, codec.tensor_multiple, reduction.flat)
-            if reduction.keeps_result:
-                reduction.result = EncodedSum([_unpack_rows(received, payload)], padded_spec, result.dtype)
 
         return finish
 

@@ -53,18 +53,6 @@ class Exchange(ABC):
         """Replace `reduction.flat` with the combination of all members' values."""
 
 
-@dataclass(frozen=True, eq=False)
-class EncodedSum:
-    """A result as it has arrived: the sum of `payloads`, each decoded as a bucket of `spec` into `dtype`.
-
-    If `spec` is not that of the bucket, its tensors are padded to the codec's `tensor_multiple`.
-    """
-
-    payloads: Sequence[Payload]
-    spec: BucketSpec
-    dtype: torch.dtype
-
-
 @dataclass(eq=False, kw_only=True)
 class Reduction:
     """One bucket in one round, with the steps that all exchanges share.
@@ -81,8 +69,6 @@ class Reduction:
         model_update: If given, the server applies the mean to its model, and the result is the new weights.
         initial_weights: See `ModelClient.initial_weights`.
         member_weights: The weights of all members, once they have been gathered.
-        keeps_result: Whether to set `result`.
-        result: What the result was decoded from, if that is a sum of payloads.
     """
 
     flat: Tensor
@@ -101,8 +87,6 @@ class Reduction:
     model_update: ModelUpdate | None = None
     initial_weights: Tensor | None = None
     member_weights: Tensor | None = None
-    keeps_result: bool = False
-    result: EncodedSum | None = None
     _contributors: Sequence[int] | None = field(default=None, init=False)
 
     def run(self, exchange: Exchange) -> Phases:

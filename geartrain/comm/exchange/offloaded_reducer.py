@@ -217,7 +217,7 @@ class OffloadedReducer(Reducer):
             reduction = self.create_reduction(bucket.index, values, request.weight, members, request.applied_weight)
             if residuals:
                 reduction.feedback = ErrorFeedback(spec, self._momentum, residuals)
-            phases = reduction.run(self._exchange_among(members))
+            phases = reduction.run(self._parts.exchange)
             yield StartedBucket(bucket.index, reduction, members, phases), loaded_bytes
 
     def _back_up(self, tensor: Tensor, values: Tensor) -> None:

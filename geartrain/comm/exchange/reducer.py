@@ -21,9 +21,7 @@ from geartrain.comm.codecs.error_feedback import ErrorFeedback
 from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.comm.collectives.groups import new_worker_group
 from geartrain.comm.collectives.p2p import wait_all
-from geartrain.comm.exchange.all_gather import AllGather
-from geartrain.comm.exchange.all_to_all import AllToAll
-from geartrain.comm.exchange.base import Exchange, Phases, Reduction
+from geartrain.comm.exchange.base import Phases, Reduction
 from geartrain.comm.exchange.model_update import ModelClient
 from geartrain.comm.exchange.parts import ExchangeParts, SelectsParts
 from geartrain.comm.exchange.pipeline import BucketPipeline, BucketSteps, PhaseInFlight
@@ -187,7 +185,7 @@ class Reducer:
         """Start to replace `flat`, the values of bucket `index`, with the members' weighted mean or aggregate.
 
         It does not report a lost member. Only a pipeline without a task blocks here. A member that is alone sends
-        nothing, and encodes only if its `Members.results` are needed.
+        nothing, and encodes nothing.
 
         Args:
             weight: This worker's weight. The members' weights must sum to 1, unless `ctx.members_can_change`. A
@@ -218,7 +216,7 @@ class Reducer:
             return
 
         reduction = self.create_reduction(index, flat, weight, members, applied_weight)
-        bucket = StartedBucket(index, reduction, members, reduction.run(self._exchange_among(members)))
+        bucket = StartedBucket(index, reduction, members, reduction.run(self._parts.exchange))
         if members.second_group is not None:
             self._start_in_pipeline(self._pipelined_steps(bucket))
             return
@@ -232,13 +230,7 @@ class Reducer:
     def _is_alone(self, members: Members) -> bool:
         """Return whether there is nobody to send to. A single member still needs a server that holds the model."""
         needs_server = self._model_client is not None and self._model_client.is_member
-        return members.group.size() == 1 and not needs_server and members.results is None
-
-    def _exchange_among(self, members: Members) -> Exchange:
-        """A lone member has no sum to encode, so it rounds its values only once."""
-        if members.group.size() == 1 and isinstance(self._parts.exchange, AllToAll):
-            return AllGather()
-        return self._parts.exchange
+        return members.group.size() == 1 and not needs_server
 
     def _open_round(self) -> None:
         if not self._is_round_open:
@@ -347,7 +339,6 @@ class Reducer:
             num_members=members.group.size(),
             normalizes_weights=self._members_can_change,
             mixes_devices=members.mixes_devices,
-            keeps_result=members.results is not None,
             server_log=self._server_log,
             model_update=None if client is None else client.update(index),
             initial_weights=None if client is None else client.initial_weights(index),
@@ -393,10 +384,6 @@ class Reducer:
             bucket.finish()
         if bucket.members.norms is not None:
             bucket.members.norms.add_result(bucket.reduction.flat)
-        if bucket.members.results is not None:
-            from geartrain.comm.exchange.results import export_result  # only elastic jobs need it
-
-            bucket.members.results[bucket.index] = export_result(bucket.reduction)
 
     def _launch_later_phases(self, started: Sequence[StartedBucket]) -> None:
         """Launch every bucket's last transfer before waiting for any, so that they overlap with decoding."""

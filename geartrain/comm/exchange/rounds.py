@@ -130,23 +130,26 @@ class RoundRunner:
     def start(self) -> None:
         """Agree on the members of a new round, and start its exchange."""
         self.is_open = True
-        self._start_attempt(None)
+        self._start_attempt(self._membership.start_round(), None)
 
     def wait(self) -> RoundResult:
         """Block until the round is committed. The contribution's tensors then hold the result."""
-        while not self._membership.finish_round(self._wait_for_attempt()):
-            self._attempt.contribution.channel.reducer.undo_round()
-            # Elastic nodes may learn of a delayed round's failure in different steps, so they send the same values
-            # again. A roster may replace the shared state between two attempts, so there the values are packed anew.
-            self._start_attempt(self._attempt if self._ctx.roster is None else None)
+        self._membership.complete_round(self._wait_for_attempt, self._undo_attempt, self._repeat_attempt)
         self.is_open = False
         self._attempt.contribution.channel.reducer.commit_round()
         result = self._attempt.result
         del self._attempt  # or it would keep its channel's buffers
         return result
 
-    def _start_attempt(self, earlier: _RoundAttempt | None) -> None:
-        members = self._membership.start_round()
+    def _undo_attempt(self) -> None:
+        self._attempt.contribution.channel.reducer.undo_round()
+
+    def _repeat_attempt(self, members: Members) -> None:
+        # Elastic nodes may learn of a delayed round's failure in different steps, so they send the same values again.
+        # A roster may replace the shared state between two attempts, so there the values are packed anew.
+        self._start_attempt(members, self._attempt if self._ctx.roster is None else None)
+
+    def _start_attempt(self, members: Members, earlier: _RoundAttempt | None) -> None:
         if self._equal_weights and members.node_share > 0:
             members = replace(members, node_share=self._ctx.num_workers / members.group.size())
         contribution = self._contribute() if earlier is None else earlier.contribution

@@ -283,34 +283,34 @@ class DDPHooks(GradientSyncHooks):
             )
 
     def _complete_among_remaining_members(self) -> None:
-        members = self._members
+        attempts = [] if self._members is None else [self._members]
         self._members = None
-        has_rejoined = False
-        while True:
-            if members is None:
-                members = self._membership.start_round()
-                if has_rejoined:  # The gradients are as stale in a repeated round.
-                    self._weight = 0.0
-                for index in range(len(self._started)):
-                    self._start_reduction(index, members)
-            has_rejoined = has_rejoined or members.rejoined
-            try:
-                self._wait(members)
-                # Nodes may differ in precision, so an elastic job agrees on overflows in its commit.
-                if isinstance(self._loop, TaskLoop) and self._loss is not None and self._ctx.elastic is None:
-                    self._loop.agree_on_overflow(self._loss, members.group)
-                succeeded = True
-            except RuntimeError:
-                succeeded = False
-            if self._membership.finish_round(succeeded):
-                self._reducer.commit_round()
-                self._membership.log_mean(self._parameters)
-                if has_rejoined and self._ctx.elastic is not None and self._momentum is not None:
-                    for velocity in self._momentum.velocities:  # It contains the rejected gradient.
-                        velocity.zero_()
-                return
-            self._reducer.undo_round()
-            members = None
+
+        def send(members: Members) -> None:
+            if any(earlier.rejoined for earlier in attempts):  # The gradients are as stale in a repeated round.
+                self._weight = 0.0
+            attempts.append(members)
+            for index in range(len(self._started)):
+                self._start_reduction(index, members)
+
+        if not attempts:
+            send(self._membership.start_round())
+        self._membership.complete_round(lambda: self._try_to_wait(attempts[-1]), self._reducer.undo_round, send)
+        self._reducer.commit_round()
+        has_rejoined = any(members.rejoined for members in attempts)
+        if has_rejoined and self._ctx.elastic is not None and self._momentum is not None:
+            for velocity in self._momentum.velocities:  # It contains the rejected gradient.
+                velocity.zero_()
+
+    def _try_to_wait(self, members: Members) -> bool:
+        try:
+            self._wait(members)
+            # Nodes may differ in precision, so an elastic job agrees on overflows in its commit.
+            if isinstance(self._loop, TaskLoop) and self._loss is not None and self._ctx.elastic is None:
+                self._loop.agree_on_overflow(self._loss, members.group)
+        except RuntimeError:
+            return False
+        return True
 
     # --- state ---
 

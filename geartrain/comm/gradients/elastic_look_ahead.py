@@ -5,8 +5,7 @@
     after backward t+1   take the result. If the round has failed, send the kept gradients again, with new weights
 
 No step is repeated, so the samples of a lost node are dropped and counted. The other nodes' part of each mean is kept.
-A worker that is alone in its round steps with its own gradients, as it would outside of the job. While a
-node catches up with it, it encodes them first.
+A worker that is alone in its round steps with its own gradients, as it would outside of the job.
 """
 
 from __future__ import annotations
@@ -133,7 +132,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
             self._clear_gradients()
 
         self._members = self._membership.start_round()
-        while self._members.group.size() == 1 and self._members.results is None and self._in_flight is None:
+        while self._members.group.size() == 1 and self._in_flight is None:
             if self._finish_round_alone(weight):
                 return
             self._members = self._membership.start_round()
@@ -181,10 +180,10 @@ class ElasticLookAheadHooks(LookAheadHooks):
             loss_error = None if loss_error is None else loss_error.cpu()
         step.is_skipped = self._membership.is_skipped
         self._round = _StepExchange(step=step, flats=flats, weight=weight, loss_error=loss_error)
-        self._send(self._round)
+        self._send(self._round, self._members)
 
-    def _send(self, round_: _StepExchange) -> None:
-        members = self._members
+    def _send(self, round_: _StepExchange, members: Members) -> None:
+        self._members = members
         if members.rejoined:
             round_.weight = 0.0
             self._rejected_step = round_.step
@@ -214,16 +213,13 @@ class ElasticLookAheadHooks(LookAheadHooks):
         if self._round is None:
             return
         self._task.wait()
-        while not self._membership.finish_round(self._wait_for_exchange(self._round)):
-            self._reducer.undo_round()
-            self._members = self._membership.start_round()
-            self._send(self._round)
+        wait = partial(self._wait_for_exchange, self._round)
+        self._membership.complete_round(wait, self._reducer.undo_round, partial(self._send, self._round))
         self._finish_round(self._round)
         self._round = None
 
     def _finish_round(self, round_: _StepExchange) -> None:
         self._reducer.commit_round()
-        self._membership.log_mean([parameter for layout in self._layouts for parameter in layout.parameters])
         round_.step.is_skipped = self._membership.is_skipped
         if self._exchanges_copies:
             self._exchanged.load_flats(round_.flats)

@@ -20,15 +20,11 @@ _HOOK_REGISTRIES = (
     "_optimizer_load_state_dict_post_hooks",
 )
 
-OBSERVER_ATTRIBUTE = "_geartrain_step_observer"
-"""Set on an optimizer by `observing_steps`."""
-
 
 def attributes_without_hooks(optimizer: Optimizer) -> dict[str, Any]:
     """Return the optimizer's attributes, with empty hook registries and without a scheduler's wrapper of `step`."""
     attributes = dict(vars(optimizer))
     attributes.pop("step", None)
-    attributes.pop(OBSERVER_ATTRIBUTE, None)
     for name in _HOOK_REGISTRIES:
         attributes[name] = OrderedDict()
     return attributes
@@ -43,13 +39,8 @@ def step_without_hooks(optimizer: Optimizer) -> None:
     attributes = vars(optimizer)
     hooks = {name: attributes[name] for name in _HOOK_REGISTRIES if name in attributes}
     attributes.update({name: OrderedDict() for name in hooks})
-    observer = attributes.get(OBSERVER_ATTRIBUTE)
     try:
-        if observer is not None:
-            observer.before(optimizer)
         step(optimizer)
-        if observer is not None:
-            observer.after(optimizer)
     finally:
         attributes.update(hooks)
 

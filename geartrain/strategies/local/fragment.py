@@ -142,10 +142,6 @@ class Fragment:
         """Return whether this worker's weights are the shared model."""
         return all(torch.equal(parameter, theta.to(parameter.dtype)) for parameter, theta in self.theta.param_views())
 
-    def update_tensors(self) -> list[Tensor]:
-        """Return the tensors that `outer_step` reads, besides the shared state and the mean in `messages`."""
-        return []
-
     def unmerged_state(self) -> list[Tensor]:
         """Return the tensors that `merge` needs besides the shared model."""
         return [] if self.snapshot is None else self.snapshot.flats

@@ -476,7 +476,6 @@ class LocalSGDHooks(StepHooks):
     """
 
     shared_state: ClassVar[tuple[str, ...]] = ()
-    updated_keys: ClassVar[tuple[str, ...]] = ("fragments",)  # see `ReplayableState`
 
     def __init__(self, strategy: LocalSGD, ctx: Context, loop: TrainingLoop) -> None:
         if strategy.warmup and loop.skip_unused:
@@ -802,8 +801,6 @@ class LocalSGDHooks(StepHooks):
             self._round = replace(current, is_rejected=result.is_rejected)
             fragment = self._fragments[current.phase]
             if self._model_client is None:
-                update = {"phase": current.phase, "tensors": fragment.update_tensors()}
-                self._membership.log_update(update, fragment.messages.flats)
                 fragment.outer_step()
             elif self._model_client.is_member:
                 fragment.take_download()
@@ -906,14 +903,6 @@ class LocalSGDHooks(StepHooks):
             return
         for fragment in self._fragments.values():
             fragment.theta.unpack_parameters()
-
-    def apply_update(self, update: dict[str, Any], read_mean: Callable[[Sequence[Tensor]], None]) -> None:
-        """See `ReplayableState`."""
-        fragment = self._fragments[update["phase"]]
-        for tensor, values in zip(fragment.update_tensors(), update["tensors"], strict=True):
-            tensor.copy_(values)
-        read_mean(fragment.messages.flats)
-        fragment.outer_step()
 
     def client_state_dict(self) -> dict[str, Any]:
         state = super().client_state_dict()

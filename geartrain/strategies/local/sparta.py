@@ -155,9 +155,6 @@ class RandomFragment(Fragment):
                 weights.index_copy_(0, positions, theta)
         self.buffer.unpack_parameters()
 
-    def update_tensors(self) -> list[Tensor]:
-        return self._positions
-
     def unmerged_state(self) -> list[Tensor]:
         return [*self._positions, *self._sent_weights]
 

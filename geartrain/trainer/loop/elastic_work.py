@@ -12,12 +12,13 @@ import torch
 from torch import Tensor
 
 from geartrain.checkpoint.manager import CheckpointManager
-from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
+from geartrain.common.errors import ConfigurationError, PreemptedError, RunError, describe_error
 from geartrain.common.job_record import JobRecord, JobSpec, Report
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.core.context import Context
-from geartrain.core.elastic import Assignment, RepeatStep
+from geartrain.core.elastic import Assignment, Loop, LoopSetup, NodeCapacity, RepeatStep
+from geartrain.core.elastic import Work as NodeWork
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import data_sources
@@ -25,7 +26,7 @@ from geartrain.core.task.job_batches import JobBatches
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.training_step import ComputedGradients, HookedWorker
 from geartrain.core.worker import StepResult
-from geartrain.elastic.driver import DrivenLoop, ElasticDriver, NodeCapacity, identify_local_data
+from geartrain.elastic.local_data import identify_local_data
 from geartrain.trainer.callbacks import StepMetrics
 from geartrain.trainer.loop.elastic_config import ElasticConfig, JobSettings
 from geartrain.trainer.loop.job_history import JobHistory
@@ -81,8 +82,8 @@ def describe_job(
     )
 
 
-class _TaskState(DrivenLoop):
-    """The built-in loop, as the driver sees it.
+class _TaskState(Loop):
+    """The built-in loop, as its node sees it.
 
     Attributes:
         history: The job's losses and events.
@@ -110,9 +111,12 @@ class _TaskState(DrivenLoop):
             state[_AVERAGE_PREFIX + name] = average
         return {name: local_tensor(value) for name, value in state.items() if isinstance(value, Tensor)}
 
-    def create_missing_tensors(self, values: Mapping[str, Tensor]) -> None:
-        if self._worker.averaged_weights:  # they are created in a node's first step
-            return
+    def load_tensors(self, values: Mapping[str, Tensor]) -> None:
+        if not self._worker.averaged_weights:  # they are created in a node's first step
+            self._create_averages(values)
+        super().load_tensors(values)
+
+    def _create_averages(self, values: Mapping[str, Tensor]) -> None:
         current = self._worker.model_state_dict()
         averages = {}
         for key, value in values.items():
@@ -172,9 +176,6 @@ class ElasticWorkSource(WorkSource):
     """Hands out the steps of an elastic job, which this node may join late or leave early.
 
     An exception of the task makes the node leave with a complete step, which the main node then saves.
-
-    Attributes:
-        driver: This worker's connection to the job.
     """
 
     waits_for_lost_workers = False
@@ -219,49 +220,60 @@ class ElasticWorkSource(WorkSource):
             local_samples=batches.local_samples,
             data_id=data_id,
         )
-        self.driver = ElasticDriver(
-            ctx,
-            self._state,
-            worker.model,
-            [worker.optimizer_step.optimizer],
-            describe_job(training, config, ctx, worker, reporter, splitter),
-            capacity,
+        self._setup = LoopSetup(
+            model=worker.model,
+            optimizers=[worker.optimizer_step.optimizer],
+            spec=describe_job(training, config, ctx, worker, reporter, splitter),
+            capacity=capacity,
             steps_per_round=training.strategy.steps_per_period,
+            is_exchange_exact=training.strategy.effect == "exact",
         )
-        self._node = self.driver.node
+        assert ctx.elastic is not None, "the context has joined a job"
+        self._node = ctx.elastic
+        self._error: Exception | None = None
         worker.on_gradients = self._report_gradients
 
     @property
     def job_history(self) -> JobHistory:
         return self._state.history
 
+    @property
+    def _record(self) -> JobRecord:
+        assert self._node.record is not None, "this node has had an assignment"
+        return self._node.record
+
+    def fail(self, error: Exception) -> None:
+        """Make the whole node leave the job, because this worker has raised `error`. Its round is not committed."""
+        self._error = self._error or error
+        self._node.leave(describe_error(error))
+
     # --- steps ---
 
     def start(self, first_step: int) -> None:
         super().start(first_step)
-        self.driver.begin(first_step)
+        self._node.begin(self._state, replace(self._setup, step=first_step))
 
     def has_work(self) -> bool:
-        if self.driver.error is not None and self._ctx.num_workers == 1:
+        if self._error is not None and self._ctx.num_workers == 1:
             return False
-        assignment = self.driver.begin_step()
-        self.completed_steps = self.driver.step
+        assignment = self._node.begin_step()
+        self.completed_steps = self._node.step
         if assignment is not None:
             self._assignment = assignment
         return assignment is not None
 
     def get_work(self) -> Work:
         assignment = self._assignment
-        record = self.driver.record
+        record = self._record
         self._follow_main_node(record.spec)
         self._weigh_local_data(record)
         self.job_history.add_events(record)
-        self.driver.add_samples(0, job_samples=self._batch)
+        self._node.count(NodeWork(job_samples=self._batch))
         self._phase = _Phase.UPDATING
-        if (position := self.driver.take_saved_local_position()) is not None:
-            self._job_batches.local_position = position
+        if assignment.local_position is not None:
+            self._job_batches.local_position = assignment.local_position
         if not self._select_samples():
-            self.driver.add_time(0, 0.0)
+            self._node.count(NodeWork(seconds=0.0))
             return Work(step=assignment.step, batches=None, is_member=True)
         return replace(super().get_work(), train=self._train)
 
@@ -284,7 +296,7 @@ class ElasticWorkSource(WorkSource):
             return
         if self._assignment.fraction > 0:
             total = sum(member.local_samples or 0 for member in record.members)
-            self.driver.step_weight = local_samples / total / self._assignment.fraction
+            self._state.step_weight = local_samples / total / self._assignment.fraction
         elif self._node.id in record.reports:  # otherwise it has joined in the middle of a round
             raise ConfigurationError(
                 "{} is too small for the workers of all nodes, so this node's local data would not be trained on\n"
@@ -295,12 +307,12 @@ class ElasticWorkSource(WorkSource):
     def _select_samples(self) -> bool:
         """Point the loader and the worker at this worker's part of the step. Return whether it has any samples."""
         assignment = self._assignment
-        unit = self.driver.record.spec.microbatch
+        unit = self._record.spec.microbatch
         share = self._splitter.split(assignment.step, range(assignment.start, assignment.stop), unit)
         self._worker.microbatch_sizes = share.microbatch_sizes
 
         def planned_positions(step: int) -> range:
-            return self._splitter.split(step, self._node.planned_share(step), unit).positions
+            return self._splitter.split(step, self._record.share(self._node.id, step), unit).positions
 
         self._job_batches.select(assignment.step, share.positions, planned_positions)
         return bool(share.positions)
@@ -322,7 +334,7 @@ class ElasticWorkSource(WorkSource):
 
     def _halve_microbatch(self) -> bool:
         size = max(self._worker.microbatch_sizes or [0])
-        if self.driver.record.spec.microbatch is not None or not self._splitter.limit_to_half_of(size):
+        if self._record.spec.microbatch is not None or not self._splitter.limit_to_half_of(size):
             return False
         logger.warning(
             "Step %d ran out of memory with %d samples at once; continuing with micro-batches of at most %d",
@@ -334,18 +346,20 @@ class ElasticWorkSource(WorkSource):
 
     def _report_gradients(self, computed: ComputedGradients) -> None:
         self._phase = _Phase.UPDATING
-        driver = self.driver
-        driver.add_time(self._assignment.stop - self._assignment.start, computed.seconds)
-        driver.local_position = self._job_batches.local_position
+        node_samples = self._assignment.stop - self._assignment.start
+        work = NodeWork(
+            seconds=computed.seconds, node_samples=node_samples, local_position=self._job_batches.local_position
+        )
         if self._is_first_of_shard:
             backward = computed.backward
-            driver.add_samples(computed.samples)
-            driver.add_loss(backward.worker_loss, computed.samples if backward.items is None else backward.items)
+            count = computed.samples if backward.items is None else backward.items
+            work = replace(work, samples=computed.samples, loss=backward.worker_loss, loss_count=count)
+        self._node.count(work)
 
     def recover(self, error: Exception) -> StepResult:
         if self._phase is _Phase.UPDATING or not self._can_stop_alone:
             raise error
-        self.driver.fail(error)
+        self.fail(error)
         if self._phase is _Phase.UPDATED:  # the task's `after_step` has failed
             return self._result
         self._job_batches.unselect()
@@ -358,15 +372,14 @@ class ElasticWorkSource(WorkSource):
 
     def discard(self) -> None:
         self._worker.discard_step()
-        self.driver.discard_step()
 
     def commit(self, work: Work) -> None:
-        self.driver.end_step()
+        self._node.end_step()
         super().commit(work)
 
     def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
         history = self.job_history
-        members = self.driver.record.members
+        members = self._record.members
         loss = history.latest_loss
         if loss is None:  # the first period has not ended
             loss = metrics.loss
@@ -394,25 +407,24 @@ class ElasticWorkSource(WorkSource):
         if "elastic" in state:  # after a fixed run, the step gives the data position
             super().load_state_dict(state, checkpoint_manager)
             self.job_history.load_state_dict(state["job_history"])
-            self._node.load_state_dict(state["elastic"])
-            self.driver.local_position = self._job_batches.local_position
+            self._setup = replace(self._setup, saved=state["elastic"], local_position=self._job_batches.local_position)
 
     # --- the end ---
 
     @property
     def job_steps(self) -> int:
-        return self.driver.step
+        return self._node.step
 
     @property
     def has_left(self) -> bool:
-        return self._node.has_left or (self.driver.error is not None and self._ctx.num_workers == 1)
+        return self._node.has_left or (self._error is not None and self._ctx.num_workers == 1)
 
     def raise_if_failed(self, *, is_saved: bool) -> None:
-        step = self.driver.step
-        if self.driver.error is not None:
+        step = self._node.step
+        if self._error is not None:
             if is_saved:
                 logger.warning("Saved the checkpoint of step %d, from which the run can be resumed", step)
-            raise self.driver.error
+            raise self._error
         failure = self._node.failure
         if failure is not None and is_saved:
             raise RunError(
@@ -426,7 +438,8 @@ class ElasticWorkSource(WorkSource):
             raise RunError(f"this node has left the job after step {step}: {failure}", step=step)
 
     def finish(self, finish_strategy: Callable[[], None]) -> bool:
-        has_final_model = self.driver.finish(finish_strategy)
+        self._node.finish(finish_strategy)
+        has_final_model = self._node.final_step is not None
         if self._node.record is not None:
             self.job_history.add_events(self._node.record)
         if not has_final_model:
@@ -442,7 +455,7 @@ class ElasticWorkSource(WorkSource):
         record = self._node.record
         if record is None:
             return notes
-        if self.driver.has_stood_by:
+        if self._node.has_stood_by:
             notes.append("this node was on standby while the others were faster without it")
         if self._splitter.has_halved:
             notes.append(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from torch import nn
 
@@ -19,7 +19,6 @@ from geartrain.core.task.definition import (
 from geartrain.core.task.evaluation import isolated_evaluation
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Worker
-from geartrain.elastic.driver import ElasticDriver
 from geartrain.trainer.loop.evaluator import Evaluator
 from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.plateau import PlateauSchedule
@@ -49,12 +48,18 @@ class JobEvaluator(Evaluator):
         reporter: StepReporter,
         clock: LoopClock,
         plateau: PlateauSchedule | None,
-        driver: ElasticDriver,
+        fail: Callable[[Exception], None],
     ) -> None:
         super().__init__(training, settings, ctx, worker, run_model, reporter, clock, plateau)
-        self._driver = driver
-        self._node = driver.node
+        assert ctx.elastic is not None, "the context has joined a job"
+        self._node = ctx.elastic
+        self._fail = fail
         self._task = training.task
+
+    @property
+    def _members(self) -> Sequence[Member]:
+        assert self._node.record is not None, "this node has taken a step"
+        return self._node.record.members
 
     def _evaluate(self, step: int) -> None:
         worker = self._worker
@@ -74,14 +79,14 @@ class JobEvaluator(Evaluator):
         has_own_average = bool(worker.averaged_weights or worker.eval_mode_weights())
         if hooks.has_equal_replicas and (hooks.steps_per_round == 1 or not has_own_average):
             return True
-        if has_own_average or len(self._driver.record.members) == 1:
+        if has_own_average or len(self._members) == 1:
             return False
         return self._run_model.use_shared_weights(hooks.load_shared_weights)
 
     def _evaluate_together(self, *, has_same_model: bool) -> dict[str, float] | None:
         """Return the job's metrics, or None if this node has dropped out."""
         while True:
-            members = self._driver.record.members
+            members = self._members
             part: BatchMetrics = {}
             with self._node.busy():
                 self._run_model.prepare_evaluation()
@@ -91,7 +96,7 @@ class JobEvaluator(Evaluator):
                         try:
                             part = self._evaluate_part(model, members, has_same_model)
                         except Exception as error:  # the loop raises it, after it has saved this step
-                            self._driver.fail(error)
+                            self._fail(error)
             division = [[member.id, member.start, member.stop] for member in members]
             # As text, because a metric may be NaN, and their order matters.
             answers = self._node.all_gather({"division": division, "part": json.dumps(part)})

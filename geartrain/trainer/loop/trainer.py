@@ -25,7 +25,14 @@ from typing import Any
 from geartrain.checkpoint.disks import SHARED_DISK, Disks, holds_partial_models
 from geartrain.checkpoint.manager import CheckpointConfig, CheckpointManager
 from geartrain.common.compute_accounting import untimed
-from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
+from geartrain.common.errors import (
+    ConfigurationError,
+    NonFiniteLossError,
+    PreemptedError,
+    RunError,
+    TaskError,
+    describe_error,
+)
 from geartrain.common.job_record import Event
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
@@ -68,7 +75,6 @@ from geartrain.core.task.stream import check_shards_can_be_shared
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import Service, StepResult, Worker
-from geartrain.elastic.driver import describe_error
 from geartrain.elastic.join import join_job
 from geartrain.pool.environment import is_started_by_pool
 from geartrain.trainer.callbacks import Callback
@@ -570,7 +576,7 @@ class _WorkerLoop:
             )
         arguments = (self._training, settings, ctx, worker, self._run_model, self._reporter, self._clock, plateau)
         if isinstance(self._work_source, ElasticWorkSource):
-            return JobEvaluator(*arguments, self._work_source.driver)
+            return JobEvaluator(*arguments, self._work_source.fail)
         return Evaluator(*arguments)
 
     def _create_work_source(self, ctx: Context, rounds: Rounds) -> WorkSource:

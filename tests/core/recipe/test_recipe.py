@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 import geartrain as gt
 from geartrain.common.job_record import JobSpec
 from geartrain.core.recipe.description import describe_loop, describe_task, find_changes, undo_changes
-from geartrain.elastic.rules import spec_differences
+from geartrain.elastic.checks import spec_differences
 
 INPUTS = torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :4].argmax(1)

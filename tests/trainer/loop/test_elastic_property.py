@@ -5,7 +5,6 @@ Nodes are threads on a server in memory, and their clocks only count samples. `t
 
 import gc
 from dataclasses import dataclass, replace
-from unittest import mock
 
 import pytest
 import torch
@@ -14,10 +13,10 @@ from hypothesis import strategies as st
 from torch.optim.lr_scheduler import StepLR
 
 import geartrain as gt
-from geartrain.elastic import standby
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from tests.elastic.memory import MemoryServer
+from tests.elastic.standby import Dismissal, standby_by_steps
 from tests.elastic.test_node import PATIENCE, in_thread, wait_until
 from tests.trainer import shared_job
 from tests.trainer.shared_job import BATCH, SIZE
@@ -96,8 +95,10 @@ class ThreadNode(gt.Callback):
             strategy=STRATEGY, task=task, steps=STEPS, batch=BATCH, evaluate=False, callbacks=[self], elastic=elastic
         )
         self.worker = self.ctx.bind(STRATEGY, task)  # here, since all threads share the global generator
-        if plan.stands_by and not is_main:
-            self.ctx.elastic.request_standby(10**6)
+        if is_main:
+            self.ctx.elastic.adapter = Dismissal()
+        elif plan.stands_by:
+            server.nodes[0].adapter.node_ids.add(self.ctx.elastic.id)
 
     def _loss(self, model, indices):
         self.seconds += self.plan.seconds_per_sample * len(indices)
@@ -140,10 +141,9 @@ class ThreadNode(gt.Callback):
 
 def check_job(plans, min_nodes=1, standby_steps=4):
     """Return the nodes, once those that have not failed have the result of the plain loop."""
-    short_standby = {"FIRST_STANDBY_STEPS": standby_steps, "STANDBY_PER_PAUSE": 0, "SECONDS_BEFORE_STANDBY": 0}
     with (
         MemoryServer() as server,
-        mock.patch.multiple(standby, **short_standby),
+        standby_by_steps(standby_steps),
     ):
         nodes = []
         nodes.extend(ThreadNode(server, plan, nodes, min_nodes) for plan in plans)

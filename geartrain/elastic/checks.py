@@ -1,12 +1,14 @@
-"""The rules that keep one faulty node from corrupting a job. They are pure functions of the members' reports."""
+"""The checks that keep one faulty node from corrupting a job. They are pure functions of what the nodes report."""
 
 from __future__ import annotations
 
 import math
+import re
 import statistics
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from geartrain.common.job_record import JobRecord, Member, ReplicaSummary, Report
+from geartrain.common.job_record import JobRecord, JobSpec, Member, ReplicaSummary, Report
+from geartrain.common.recipe import Recipe, recipe_differences
 
 MAX_STRIKES = 3
 
@@ -19,6 +21,74 @@ _DRIFT_DISTANCE = 1e-5
 _EVICTION_DISTANCE = 1e-2
 _STEPS_BETWEEN_REPAIRS = 100
 """A repair costs a download. And if a node updates its weights in another way, that must add up and be noticed."""
+
+_DATASET_FIELD = re.compile(r"(length|checksum) of (the dataset|\w+_data)")
+
+
+def spec_differences(own: JobSpec, job: JobSpec) -> list[str]:
+    """Return a line for each difference that keeps a node out of the job."""
+    return recipe_differences(_compared_fields(own), _compared_fields(job), "here", "in the job")
+
+
+def advice_for(differences: Sequence[str]) -> list[str]:
+    """Return lines that say what to do about the result of `spec_differences`."""
+    names = [difference.partition(":")[0] for difference in differences]
+    advice = ["give all nodes the same task and options"]
+    if any(_DATASET_FIELD.match(name) for name in names):
+        advice.append("seed any random split or shuffle of the data equally on all nodes")
+    return advice
+
+
+def _compared_fields(spec: JobSpec) -> Recipe:
+    return {
+        "strategy": spec.chooser or spec.strategy,
+        "batch": str(spec.batch),
+        "repeats failed steps": "as needed" if spec.chooser else str(spec.repeats_steps),
+        **spec.recipe,
+    }
+
+
+def review_round(
+    record: JobRecord, reports: Mapping[str, Report], now: float, recent_norm: float = 0.0
+) -> tuple[JobRecord, bool]:
+    """Return the record with the consequences of the members' reports, and whether the round may be committed.
+
+    Args:
+        recent_norm: The largest update in the recent commits, or 0 if there was none.
+    """
+    for review in (_review_data, review_replicas, review_learning_rates, review_clipping):
+        reviewed = review(record, reports, now)
+        if len(reviewed.members) < len(record.members):
+            return reviewed, False
+    return review_updates(record, reports, now, recent_norm)
+
+
+def _review_data(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
+    """Return the record without the members whose loader gave another global batch than the main node's."""
+    expected = reports[record.main_id].data_checksum
+    if expected is None:
+        return record
+    step, checksum = expected
+    for member in record.members[1:]:
+        reported = reports[member.id].data_checksum
+        if reported is not None and reported[0] == step and reported[1] != checksum:
+            detail = (
+                f"its loader gave other samples than the job's in step {step + 1}; seed the dataset and its sampler "
+                "equally on all nodes, and read a stream with the same num_workers"
+            )
+            record = record.without(member.id).with_event("evicted", member, now, detail)
+    return record
+
+
+def reload_after_skip(record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
+    """Return the record of a commit, in which members download the state if their loops do not apply its update."""
+    if reports[record.main_id].has_skipped:  # then none does
+        return record
+    for member in record.members:
+        if reports[member.id].has_skipped:
+            record = record.without(member.id)
+            record = record.replace(joining=(*record.joining, member))
+    return record
 
 
 def review_replicas(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
@@ -52,8 +122,7 @@ def repair_drift(record: JobRecord, reports: Mapping[str, Report], now: float) -
 
 def _has_omitted_update(record: JobRecord, reports: Mapping[str, Report], member: Member) -> bool:
     """Return whether the script on `member` or on the main node has caused a difference, which is then no fault."""
-    replicas = [reports[record.main_id].replica, reports[member.id].replica]
-    return any(replica is not None and replica.has_omitted_update for replica in replicas)
+    return reports[record.main_id].has_omitted_update or reports[member.id].has_omitted_update
 
 
 def _drift_limit(epsilon: float) -> float:

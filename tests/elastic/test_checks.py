@@ -8,8 +8,7 @@ import torch
 from geartrain.attach.learning_rates import LearningRateLog
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.elastic import replica_summary
-from geartrain.elastic.review import repair_drift
-from geartrain.elastic.rules import review_round
+from geartrain.elastic.checks import repair_drift, review_round
 from geartrain.elastic.workers import merge_reports
 
 WEIGHTS, NOISE = torch.randn(2, 5000, generator=torch.Generator().manual_seed(0))

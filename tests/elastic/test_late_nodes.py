@@ -2,6 +2,8 @@
 
 import copy
 import gc
+import threading
+import time
 
 import pytest
 import torch
@@ -12,10 +14,10 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.attach import hook_dispatch
-from geartrain.common.job_record import JobRecord, JobSpec, Member
-from geartrain.elastic import catch_up, rules
+from geartrain.elastic import state, state_transfer
+from geartrain.elastic.admission import DownloadEstimate
+from geartrain.elastic.state import Uploads
 from geartrain.network.group import to_message
-from geartrain.pool.environment import END_FILE_VARIABLE
 from geartrain.trainer.loop.early_stopping import StoppingTargets
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
@@ -27,7 +29,6 @@ BATCH = 8
 STEPS = 20
 WIDTH = 64
 ASKS = 2
-ARRIVES = 11
 DATA = torch.randn(STEPS, BATCH, WIDTH, generator=torch.Generator().manual_seed(0))
 MODEL_BYTES = 2 * (WIDTH + 1) * WIDTH * 4  # of the trained parameters
 
@@ -159,46 +160,57 @@ class ResetsItsMoments(Script):
             self.optimizer.state[self.model[1].weight]["exp_avg"].zero_()
 
 
-def run_scripts(monkeypatch, script, strategy, *, arrives=ARRIVES, num_members=1):
+def run_scripts(monkeypatch, script, strategy, *, num_members=1, needs_final_model=False):
+    """By default the late node gets no final model, which would hide a difference."""
     # The count is that of the process, and so includes the other node's collectives.
     monkeypatch.setattr(hook_dispatch, "num_collectives_started", lambda: 0)
-    monkeypatch.setattr("geartrain.elastic.node.agree_on_final_tensors", lambda *_: {})  # it would hide a difference
     model = build_model()
     with MemoryServer() as server:
-        late = LateNode(monkeypatch, server, asks=ASKS, arrives=arrives)
+        late = LateNode(monkeypatch, server, asks=ASKS)
         first = script(server.create_context(min_nodes=num_members), model, strategy, late.before_step)
         others = [script(server.create_context(), model, strategy) for _ in range(num_members - 1)]
         late.wait_until_due()
-        second = script(server.create_context(), model, strategy)
+        second = script(server.create_context(needs_final_model=needs_final_model), model, strategy)
         for each in [first, second, *others]:
             each.future.result(PATIENCE)
         late.events = [event.kind for event in server.record.events]
     return first, second, late
 
 
+def assert_got_the_state_once(first, second, late):
+    assert torch.equal(first.values, second.values)
+    [nbytes] = late.downloads
+    assert len(late.pauses) == 1
+    assert 3 * MODEL_BYTES <= nbytes < 3.01 * MODEL_BYTES  # the trained weights and two moments
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "script", [Script, ClipsValues, ScalesAndOverflows, LeavesUnscalingToTheOptimizer, SkipsABatch, UsesAClosure]
+    "script",
+    [
+        Script,
+        ClipsValues,
+        ScalesAndOverflows,
+        LeavesUnscalingToTheOptimizer,
+        SkipsABatch,
+        UsesAClosure,
+        EditsGradientsAndWeights,
+        ResetsItsMoments,
+    ],
 )
-def test_a_script_gets_the_state_once_and_replays_four_bit_rounds(monkeypatch, script):
+def test_a_script_gets_the_state_once_and_stays_equal(monkeypatch, script):
     first, second, late = run_scripts(monkeypatch, script, "ddp:codec=int4")
-    assert torch.equal(first.values, second.values)
-    assert (late.pauses, late.snapshots, second.first_step) == (set(), 1, ARRIVES + 1)
-    assert 3 * MODEL_BYTES <= late.snapshot_bytes < 3.01 * MODEL_BYTES
-    assert 0 < late.update_bytes < (ARRIVES - ASKS - 1) * MODEL_BYTES / 7
+    assert_got_the_state_once(first, second, late)
+    assert second.first_step == ASKS + 1
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("script", [Script, ScalesAndOverflows, UsesAClosure])
 @pytest.mark.parametrize("num_members", [1, 2])
-def test_a_node_replays_the_rounds_of_members_that_look_ahead(monkeypatch, script, num_members):
+def test_a_node_joins_members_that_look_ahead(monkeypatch, script, num_members):
     first, last, late = run_scripts(monkeypatch, script, "ddp:codec=int4,delay=1", num_members=num_members)
-    assert torch.equal(first.values, last.values)
+    assert_got_the_state_once(first, last, late)
     assert last.first_step is not None
-    # Two members always have a mean in flight, so they pause for the last ones.
-    assert (len(late.pauses), late.snapshots) == (num_members - 1, 1)
-    assert late.snapshot_bytes < 3.01 * MODEL_BYTES
-    assert 0 < late.update_bytes < (last.first_step - ASKS) * MODEL_BYTES / 7
 
 
 @pytest.mark.extended
@@ -206,72 +218,56 @@ def test_a_node_replays_the_rounds_of_members_that_look_ahead(monkeypatch, scrip
     ("strategy", "num_members"),
     [("ddp", 1), ("ddp:codec=bf16", 1), ("ddp:codec=int8", 2), ("top_k", 2), ("powersgd", 1), ("sign_sgd", 1)],
 )
-def test_other_exchanges_are_replayed_too(monkeypatch, strategy, num_members):
+def test_a_node_joins_other_exchanges_too(monkeypatch, strategy, num_members):
     first, second, late = run_scripts(monkeypatch, Script, strategy, num_members=num_members)
     assert torch.equal(first.values, second.values)
-    assert (late.pauses, late.snapshots) == (set(), 1)
-    assert late.update_bytes <= (ARRIVES - ASKS - 1) * MODEL_BYTES * (1 if strategy == "ddp" else 0.5)
+    assert (len(late.pauses), len(late.downloads)) == (1, 1)
 
 
 @pytest.mark.extended
-def test_what_a_script_does_to_its_gradients_and_weights_reaches_the_node(monkeypatch):
-    first, second, late = run_scripts(monkeypatch, EditsGradientsAndWeights, "ddp:codec=int4")
-    assert torch.equal(first.values, second.values)
-    assert (late.pauses, late.snapshots) == (set(), 1)
+@pytest.mark.parametrize("needs_final_model", [False, True])
+def test_a_node_whose_pause_would_not_pay_gets_at_most_the_final_model(monkeypatch, needs_final_model):
+    serve = Uploads.serve
 
+    def serve_slowly(uploads, routes, node_state):
+        for route in routes:
+            uploads._session.coordinator.review_download(DownloadEstimate(node_id=route.receiver.id, seconds=3600))
+        serve(uploads, [route for route in routes if route.request.is_final], node_state)
 
-@pytest.mark.extended
-def test_a_replay_that_differs_is_replaced_by_the_tensors_that_differ(monkeypatch):
-    first, second, late = run_scripts(monkeypatch, ResetsItsMoments, "ddp:codec=int4")
-    assert torch.equal(first.values, second.values)
-    assert (len(late.pauses), late.snapshots) == (1, 2)
-
-
-@pytest.mark.extended
-def test_a_link_without_room_costs_one_pause_and_no_second_state(monkeypatch):
-    monkeypatch.setattr(catch_up, "_MIN_BACKLOG_BYTES", 0)
-    first, second, late = run_scripts(monkeypatch, Script, "ddp", arrives=STEPS)
-    assert torch.equal(first.values, second.values)
-    assert (len(late.pauses), late.snapshots) == (1, 1)
-    assert late.update_bytes <= 3 * MODEL_BYTES
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("is_started_by_join", [False, True])
-def test_a_node_whose_pause_would_not_pay_gets_at_most_the_final_model(monkeypatch, tmp_path, is_started_by_join):
-    if is_started_by_join:
-        monkeypatch.setenv(END_FILE_VARIABLE, str(tmp_path / "end"))
-    monkeypatch.setattr(catch_up, "_MIN_BACKLOG_BYTES", 0)
-    request = catch_up.PauseRequest
-    monkeypatch.setattr(catch_up, "PauseRequest", lambda node_id, *estimates: request(node_id, 3600.0))
-    first, second, late = run_scripts(monkeypatch, Script, "ddp", arrives=STEPS)
+    monkeypatch.setattr(Uploads, "serve", serve_slowly)
+    first, second, late = run_scripts(monkeypatch, Script, "ddp", needs_final_model=needs_final_model)
     assert second.first_step is None
-    assert late.pauses <= {STEPS}
     assert "postponed" in late.events
-    assert late.snapshot_bytes == (0 if is_started_by_join else MODEL_BYTES)
+    assert (late.downloads, late.final_bytes) == ([], MODEL_BYTES if needs_final_model else 0)
     are_equal = torch.equal(*(parameters_to_vector(script.model.parameters()) for script in (first, second)))
-    assert are_equal != is_started_by_join
+    assert are_equal == needs_final_model
 
 
-@pytest.mark.parametrize(
-    ("seconds", "exchange_seconds", "node", "pays"),
-    [
-        (99, 0, {}, True),  # a second node saves half of 100 steps of 2 s
-        (101, 0, {}, False),
-        (51, 0, {"speed": 1.0}, False),  # a third as fast, it saves a quarter
-        (49, 1.5, {}, True),
-        (51, 1.5, {}, False),
-        (10, 2.5, {}, False),
-        (1, 2.5, {}, True),
-        (1000, 2.5, {"local_samples": 10}, True),
-    ],
-)
-def test_a_pause_must_be_repaid_by_the_remaining_steps(seconds, exchange_seconds, node, pays):
-    main = Member(id="main", name="main", speed=3.0, stop=BATCH)
-    spec = JobSpec(strategy="ddp", batch=BATCH, steps=150)
-    record = JobRecord(main_id="main", spec=spec, round_id="a", state_id="b", members=(main,), step=50, step_seconds=2)
-    objection = rules.objection_to_pause(record, Member(id="new", name="new", **node), seconds, exchange_seconds)
-    assert (objection is None) == pays
+@pytest.mark.extended
+def test_a_slow_download_is_measured_and_given_up(monkeypatch):
+    def pieces_that_take_long(tensor, total_bytes):
+        for piece in pieces(tensor, total_bytes):
+            if threading.current_thread() in senders:
+                time.sleep(0.2)
+            yield piece
+
+    def send(route, *arguments):
+        if not route.request.is_final:
+            senders.add(threading.current_thread())
+        state_send(route, *arguments)
+
+    senders = set()
+    pieces = state_transfer._pieces
+    state_send = state._send
+    monkeypatch.setattr(state, "_send", send)
+    monkeypatch.setattr(state_transfer, "_pieces", pieces_that_take_long)
+    monkeypatch.setattr(state_transfer, "_MIN_PIECE_BYTES", 512)
+    monkeypatch.setattr(state_transfer, "_MAX_BYTES_IN_FLIGHT", 0)
+    monkeypatch.setattr("tests.elastic.late_node.MEASURED_SECONDS", 0.5)
+    first, second, late = run_scripts(monkeypatch, Script, "ddp", needs_final_model=True)
+    assert (second.first_step, late.downloads) == (None, [])
+    assert "postponed" in late.events
+    assert torch.equal(*(parameters_to_vector(script.model.parameters()) for script in (first, second)))
 
 
 class TaskNode(gt.Callback):
@@ -319,30 +315,24 @@ def server(monkeypatch):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["ddp:codec=int4", "ddp:codec=int4,delay=1"])
-def test_a_task_gets_the_state_once_and_replays_four_bit_rounds(monkeypatch, server, strategy):
-    late = LateNode(monkeypatch, server, asks=ASKS, arrives=ASKS + 4)
+def test_a_task_gets_the_state_once(monkeypatch, server, strategy):
+    late = LateNode(monkeypatch, server, asks=ASKS)
     first = TaskNode(server.create_context(), strategy)
     second = TaskNode(server.create_context(), strategy)
-    first.worker.model.register_forward_pre_hook(lambda *_: late.before_step(server.nodes[0]._loop.step))
+    first.worker.model.register_forward_pre_hook(lambda *_: late.before_step(server.nodes[0].step))
     futures = [first.start()]
     late.wait_until_due()
     futures.append(second.start())
     for future in futures:
         future.result(PATIENCE)
-    assert torch.equal(first.values, second.values)
-    assert (late.pauses, late.snapshots) == (set(), 1)
-    assert late.snapshot_bytes < 3.01 * MODEL_BYTES
-    assert 0 < late.update_bytes < MODEL_BYTES
+    assert_got_the_state_once(first, second, late)
 
 
 @pytest.mark.extended
-def test_auto_sends_the_state_once_and_then_four_bit_rounds(monkeypatch):
+def test_auto_sends_the_state_once(monkeypatch):
     monkeypatch.setattr("geartrain.auto.review.SMALL_GRADIENT_BYTES", 0)
     monkeypatch.setattr("geartrain.auto.review.JobReview._timing", lambda *_: None)  # the link stays unknown
-    first, second, late = run_scripts(monkeypatch, Script, "auto")
-    assert torch.equal(first.values, second.values)
-    assert (late.pauses, late.snapshots) == (set(), 1)
-    assert 0 < late.update_bytes < (ARRIVES - ASKS - 1) * MODEL_BYTES / 7
+    assert_got_the_state_once(*run_scripts(monkeypatch, Script, "auto"))
 
 
 @pytest.mark.extended
@@ -350,7 +340,8 @@ def test_nodes_that_start_together_and_evaluate_send_only_their_rounds(monkeypat
     strategy = "local_sgd:period=10,fragments=2,split_tensors=true,delay=1,codec=int2"
     sent = []
     monkeypatch.setattr("geartrain.network.group.to_message", _counting(sent))
-    monkeypatch.setattr(catch_up, "send_state", None)
+    late = LateNode(monkeypatch, server, asks=None)
+    late.is_due.set()
     targets = StoppingTargets(evaluate_every=5)
     main = TaskNode(server.create_context(min_nodes=2), strategy, lambda step: note_weights(step), targets=targets)
     other = TaskNode(server.create_context(min_nodes=2), strategy, targets=targets)
@@ -363,6 +354,7 @@ def test_nodes_that_start_together_and_evaluate_send_only_their_rounds(monkeypat
 
     first, second = [future.result(PATIENCE) for future in [main.start(), other.start()]]
     assert first.evaluations == second.evaluations
+    assert sum(late.downloads) + late.final_bytes < 0.01 * MODEL_BYTES
     assert sum(sent) / 2 < 0.5 * MODEL_BYTES
     assert len(first.evaluations) == 4
     model = build_model()

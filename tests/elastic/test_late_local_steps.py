@@ -1,4 +1,4 @@
-"""Elastic jobs of `local_sgd` between threads, with a node whose download takes several rounds."""
+"""Elastic jobs of `local_sgd` between threads, with a node that joins late."""
 
 import copy
 
@@ -9,10 +9,11 @@ from torch.nn.utils import parameters_to_vector
 
 import geartrain as gt
 from geartrain.common.job_record import JobSpec
-from geartrain.core.elastic import ElasticLoop
+from geartrain.core.elastic import LoopSetup
 from geartrain.core.hooks import TrainingLoop
 from tests.elastic.late_node import LateNode
 from tests.elastic.memory import MemoryServer
+from tests.elastic.model_loop import ModelLoop
 from tests.elastic.test_node import PATIENCE, in_thread
 
 BATCH = 6
@@ -50,16 +51,17 @@ class LocalNode:
         self.shares = {}
         self._on_step = on_step
         self._optimizer = create_optimizer(self.model)
-        loop = TrainingLoop(model=self.model, optimizer=self._optimizer, batch_weight=lambda: 1.0)
+        loop = TrainingLoop(model=self.model, optimizer=self._optimizer, batch_weight=lambda: self._fraction)
         self.hooks = gt.strategies.parse(strategy).attach(ctx, loop)
-        self.loop = ElasticLoop(self.model, [self._optimizer], JobSpec(strategy=strategy, batch=BATCH, steps=STEPS))
-        self.node.begin(self.loop)
+        spec = JobSpec(strategy=strategy, batch=BATCH, steps=STEPS)
+        self.node.begin(ModelLoop(self.model), LoopSetup(model=self.model, optimizers=[self._optimizer], spec=spec))
         self._future = in_thread(self._train)
 
     def _train(self):
         try:
             while (assignment := self.node.begin_step()) is not None:
                 self._on_step(self, assignment.step)
+                self._fraction = assignment.fraction
                 if assignment.fraction:
                     self.shares[assignment.step] = (assignment.start, assignment.stop)
                     backward(self.model, assignment.step, assignment.start, assignment.stop)
@@ -84,11 +86,11 @@ class LocalNode:
         return self._future.result(PATIENCE)
 
 
-def run_with_late_node(monkeypatch, model, strategy, arrival, second_events=None):
-    """The second node asks for the state in step 5. Nothing arrives before the first has begun step `arrival`."""
+def run_with_late_node(monkeypatch, model, strategy, second_events=None):
+    """The second node asks to join in step 5."""
     events = second_events or {}
     with MemoryServer() as server:
-        late = LateNode(monkeypatch, server, asks=5, arrives=arrival)
+        late = LateNode(monkeypatch, server, asks=5)
         first = LocalNode(server, model, strategy, lambda node, step: late.before_step(step))
         late.wait_until_due()
         second = LocalNode(server, model, strategy, lambda node, step: events.get(step, lambda node: None)(node))
@@ -120,46 +122,36 @@ def plain_diloco(model, nodes):
     return parameters_to_vector(shared.parameters()).detach()
 
 
-def test_a_late_node_replays_the_rounds_that_it_missed_and_nobody_pauses(monkeypatch, model):
-    first, second, late = run_with_late_node(monkeypatch, model, "diloco:period=4", arrival=14)
-    assert (late.pauses, late.snapshots, min(second.shares)) == (set(), 1, 16)
-    torch.testing.assert_close(first.weights(), plain_diloco(model, [first, second]), rtol=0, atol=1e-12)
-
-
-@pytest.mark.extended
-def test_the_members_pause_once_for_a_node_that_falls_too_far_behind(monkeypatch, model):
-    monkeypatch.setattr("geartrain.elastic.catch_up._MIN_BACKLOG_BYTES", 0)
-    first, second, late = run_with_late_node(monkeypatch, model, "diloco:period=4", arrival=STEPS)
-    assert (len(late.pauses), late.snapshots) == (1, 1)
+def test_the_members_pause_once_for_a_late_node_and_train_as_plain_diloco(monkeypatch, model):
+    first, second, late = run_with_late_node(monkeypatch, model, "diloco:period=4")
+    assert (late.pauses, len(late.downloads), min(second.shares)) == ({8}, 1, 8)
     torch.testing.assert_close(first.weights(), plain_diloco(model, [first, second]), rtol=0, atol=1e-12)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("strategy", "pauses"),
+    "strategy",
     [
-        ("local_sgd:period=4,codec=random_k,error_feedback=true", 0),
-        ("local_sgd:period=4,outer_optimizer=adam,codec=low_rank", 0),
-        ("local_sgd:period=4,weights=equal,period_seconds=100", 0),
-        ("diloco:period=4,codec=top_k,delay=1", 0),
-        ("streaming_diloco:period=4,fragments=2,delay=1", 0),
-        ("sparta:period=4,density=0.1", 0),
-        ("diloco:period=4,codec=int8,delay=4", 1),  # a round is always open
-        ("local_sgd:period=4,fragments=4,split_tensors=true,delay=1,codec=int2", 1),
-        ("local_sgd:period=4,warmup=14", 1),
+        "local_sgd:period=4,codec=random_k,error_feedback=true",
+        "local_sgd:period=4,outer_optimizer=adam,codec=low_rank",
+        "local_sgd:period=4,weights=equal,period_seconds=100",
+        "diloco:period=4,codec=top_k,delay=1",
+        "streaming_diloco:period=4,fragments=2,delay=1",
+        "sparta:period=4,density=0.1",
+        "diloco:period=4,codec=int8,delay=4",  # a round is always open
+        "local_sgd:period=4,fragments=4,split_tensors=true,delay=1,codec=int2",
+        "local_sgd:period=4,warmup=14",
     ],
 )
-def test_replicas_are_equal_after_a_replay(monkeypatch, model, strategy, pauses):
-    _, _, late = run_with_late_node(monkeypatch, model, strategy, arrival=10)
-    assert (len(late.pauses), late.snapshots) == (pauses, 1)
+def test_replicas_are_equal_after_one_download(monkeypatch, model, strategy):
+    _, _, late = run_with_late_node(monkeypatch, model, strategy)
+    assert (len(late.pauses), len(late.downloads)) == (1, 1)
 
 
 @pytest.mark.extended
-def test_the_missed_rounds_travel_encoded(monkeypatch, model):
-    _, _, late = run_with_late_node(monkeypatch, model, "local_sgd:period=4,codec=int2", arrival=30)
-    model_bytes = parameters_to_vector(model[1:].parameters()).nbytes
-    assert late.snapshot_bytes == model_bytes
-    assert 0 < late.update_bytes < 0.3 * model_bytes  # six rounds
+def test_only_the_shared_model_travels(monkeypatch, model):
+    _, _, late = run_with_late_node(monkeypatch, model, "local_sgd:period=4,codec=int2")
+    assert (late.downloads, late.final_bytes) == ([parameters_to_vector(model[1:].parameters()).nbytes], 0)
 
 
 @pytest.mark.extended
@@ -176,7 +168,7 @@ def test_a_delayed_round_that_nodes_repeat_in_different_steps_has_the_same_resul
         second.hooks.wait_for_transfers()  # as for a checkpoint
 
     strategy += ",period=4,delay=2"
-    expected, _, _ = run_with_late_node(monkeypatch, model, strategy, arrival=10)
+    expected, _, _ = run_with_late_node(monkeypatch, model, strategy)
     monkeypatch.undo()
-    first, _, _ = run_with_late_node(monkeypatch, model, strategy, arrival=10, second_events={24: fail_and_wait_early})
+    first, _, _ = run_with_late_node(monkeypatch, model, strategy, second_events={24: fail_and_wait_early})
     assert torch.equal(first.weights(), expected.weights())
