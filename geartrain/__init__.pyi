@@ -15,6 +15,7 @@ from .common.errors import ClusterError as ClusterError
 from .common.errors import CollectiveMismatch as CollectiveMismatch
 from .common.errors import ConfigurationError as ConfigurationError
 from .common.errors import DeadlockError as DeadlockError
+from .common.errors import FormatVersionError as FormatVersionError
 from .common.errors import GeartrainError as GeartrainError
 from .common.errors import IncompatibleComponents as IncompatibleComponents
 from .common.errors import InsufficientMemoryError as InsufficientMemoryError

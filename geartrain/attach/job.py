@@ -17,6 +17,7 @@ from torch.amp.grad_scaler import GradScaler
 from geartrain.attach.data.work_split import LossReduction, WorkPlan
 from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import StrategyError
+from geartrain.common.stored_formats import JOB_STATE
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 if TYPE_CHECKING:
@@ -277,20 +278,20 @@ class AttachedJob:
         strategy_state = self.step_hooks.state_dict()
         progress = self.driver.state_dict()
         progress["scaler"] = {} if self._scaler is None else self._scaler.state_dict()
-        return {**strategy_state, PROGRESS_KEY: progress}
+        return JOB_STATE.stamp({**strategy_state, PROGRESS_KEY: progress})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`. Load the models and optimizers too, after `attach`."""
         self._check_attached()
         self.driver.end_step_if_taken()
         self.driver.dispatcher.loaded_weights.has_loaded_state = True
-        strategy_state = dict(state)
-        progress = strategy_state.pop(PROGRESS_KEY, None)
-        self.step_hooks.load_state_dict(strategy_state)
-        if progress is not None:
-            self.driver.load_state_dict(progress)
-            if self._scaler is not None and progress["scaler"]:
-                self._scaler.load_state_dict(progress["scaler"])
+        with JOB_STATE.loading(state, "given to job.load_state_dict") as strategy_state:
+            progress = strategy_state.pop(PROGRESS_KEY)
+            self.step_hooks.load_state_dict(strategy_state)
+            if progress is not None:  # or a library keeps the position
+                self.driver.load_state_dict(progress)
+                if self._scaler is not None and progress["scaler"]:
+                    self._scaler.load_state_dict(progress["scaler"])
 
     # --- the end ---
 

@@ -9,6 +9,8 @@ FOLDER/log/00000020-000.json            the rank's log since the previous checkp
 Files are written in place, and `checkpoint.json` commits them. That needs no rename, so it is the same on a disk and on
 an object store. While a checkpoint is written or deleted it also has the file `.incomplete`, which tells it from a
 damaged one that has lost its `checkpoint.json`.
+
+A run never deletes a checkpoint that it cannot read. A damaged one that is in its way becomes `damaged-step-00000020`.
 """
 
 from __future__ import annotations
@@ -25,18 +27,20 @@ from typing import Annotated, Any
 
 from pydantic import Field, NonNegativeFloat, NonNegativeInt, PositiveFloat
 
-from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.errors import ConfigurationError, FormatVersionError, OutputError
 from geartrain.common.input_files import file_checksum, validate_data
 from geartrain.common.output_files import check_no_symlinks, write_files_atomically
 from geartrain.common.storage import (
     exists,
     is_remote,
     list_files,
+    move_file,
     remove_empty_folders,
     remove_tree,
     wrap_read_errors,
     write_file,
 )
+from geartrain.common.stored_formats import CHECKPOINT
 from geartrain.common.written_files import RECORD_FILE, record_files, remove_written_files, written_files
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.strategy import Strategy
@@ -45,9 +49,6 @@ from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.core.trace.run_files import read_checksummed_json
 
 logger = logging.getLogger(__name__)
-
-FORMAT_VERSION = 8
-"""Version of the checkpoint folder layout."""
 
 METADATA_FILE = "checkpoint.json"
 LOG_DIR = "log"
@@ -151,12 +152,8 @@ class CheckpointMetadata:
 
 def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
     """Read a checkpoint's metadata. Raises `ConfigurationError` if it is missing or corrupt."""
-    info = read_checksummed_json(checkpoint / METADATA_FILE, "checkpoint")
+    info = read_checksummed_json(checkpoint / METADATA_FILE, CHECKPOINT)
     description = "resumable checkpoint"
-    if info.pop("format", None) != FORMAT_VERSION:
-        raise ConfigurationError(
-            f"{str(checkpoint)!r} is not a {description}: it was written by another version of geartrain"
-        )
     metadata = validate_data(
         CheckpointMetadata, {**info, "path": Path()}, repr(str(checkpoint)), description, ConfigurationError
     )
@@ -174,6 +171,26 @@ def list_checkpoints(folder: Path) -> list[Path]:
         if METADATA_FILE in names or is_damaged:
             checkpoints.append(path)
     return checkpoints
+
+
+def readable_checkpoints(folder: Path) -> list[CheckpointMetadata]:
+    """Return the checkpoints whose metadata this release can read, oldest first. Only these may be cleaned up."""
+    checkpoints = []
+    for path in list_checkpoints(folder):
+        with suppress(ConfigurationError):
+            checkpoints.append(read_checkpoint_metadata(path))
+    return checkpoints
+
+
+def check_checkpoint_formats(folder: Path) -> None:
+    """Raise `FormatVersionError` if this release cannot continue in `folder`, because another one has saved there."""
+    for path in list_checkpoints(folder):
+        try:
+            read_checkpoint_metadata(path)
+        except FormatVersionError:
+            raise
+        except ConfigurationError:
+            continue
 
 
 def _checkpoint_folders(folder: Path) -> dict[Path, set[str]]:
@@ -195,8 +212,12 @@ def find_last_valid_checkpoint(folder: Path, before: int | None = None) -> tuple
 
     Args:
         before: Ignore the checkpoints of this step and later ones.
+
+    Raises:
+        FormatVersionError: If any has an unknown format. Going back to an earlier one would lose intact work.
     """
     check_no_symlinks(folder)
+    check_checkpoint_formats(folder)
     problems: list[str] = []
     for path in reversed(list_checkpoints(folder)):
         if before is not None and int(path.name.removeprefix("step-")) >= before:
@@ -358,12 +379,36 @@ def remove_checkpoint(checkpoint: Path) -> None:
 
 
 def remove_checkpoints_after(folder: Path, steps: int) -> None:
-    """Delete checkpoints and logs later than `steps`, and all incomplete checkpoints."""
+    """Delete checkpoints and logs later than `steps`, and all incomplete checkpoints. Damaged ones are set aside."""
+    check_checkpoint_formats(folder)
+    complete = list_checkpoints(folder)
     for path, names in _checkpoint_folders(folder).items():
         is_incomplete = _INCOMPLETE_FILE in names and METADATA_FILE not in names
-        if is_incomplete or int(path.name.removeprefix("step-")) > steps:
+        is_later = int(path.name.removeprefix("step-")) > steps
+        if is_later and path in complete and _is_damaged(path):
+            _set_aside(path)
+        elif is_incomplete or is_later:
             remove_checkpoint(path)
     for path in written_files(folder, LOG_DIR):
         step = path.name.partition("-")[0]
         if step.isdecimal() and int(step) > steps:
             path.unlink()
+
+
+def _is_damaged(checkpoint: Path) -> bool:
+    try:
+        read_checkpoint_metadata(checkpoint).verify_checksums()
+    except ConfigurationError:
+        return True
+    return False
+
+
+def _set_aside(checkpoint: Path) -> None:
+    """Free a checkpoint's name. Under another one, its files count as the user's; see `written_files`."""
+    target = checkpoint.with_name(f"damaged-{checkpoint.name}")
+    while exists(target):
+        target = target.with_name(f"damaged-{target.name}")
+    for path in list_files(checkpoint):  # an object store cannot rename a folder
+        move_file(path, target / path.relative_to(checkpoint).as_posix())
+    remove_empty_folders(checkpoint)
+    logger.warning("Moved the damaged checkpoint to %s; delete it if you do not need it", target)

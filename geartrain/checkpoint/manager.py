@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 from geartrain.checkpoint.barrier import CheckpointBarrier
 from geartrain.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.checkpoint.files import (
-    FORMAT_VERSION,
     CheckpointMetadata,
     checkpoint_path,
     read_checkpoint_metadata,
@@ -558,7 +557,6 @@ class CheckpointManager:
             strategy = ctx.adapter.strategy
             run_identity = {**run_identity, "strategy": str(strategy)}
         metadata = {
-            "format": FORMAT_VERSION,
             "step": steps,
             "run": run_identity,
             "layout_independent": strategy.has_layout_independent_state,

@@ -5,17 +5,10 @@ Each checkpoint holds the metrics of its step, so the choice needs no state of i
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.checkpoint.files import (
-    CheckpointMetadata,
-    list_checkpoints,
-    read_checkpoint_metadata,
-    remove_checkpoint,
-)
-from geartrain.common.errors import ConfigurationError
+from geartrain.checkpoint.files import CheckpointMetadata, readable_checkpoints, remove_checkpoint
 
 DEFAULT_KEEP_LAST = 2
 """Number of checkpoints to keep, in case the newest is corrupt."""
@@ -40,12 +33,7 @@ class Retention:
         metric = self.best_metric
         if metric is None:
             return None
-        candidates = []
-        for path in list_checkpoints(folder):
-            with suppress(ConfigurationError):  # it is damaged
-                metadata = read_checkpoint_metadata(path)
-                if metric in metadata.metrics:
-                    candidates.append(metadata)
+        candidates = [checkpoint for checkpoint in readable_checkpoints(folder) if metric in checkpoint.metrics]
         choose = min if self.lower_is_better else max
         return choose(candidates, key=lambda candidate: candidate.metrics[metric], default=None)
 
@@ -53,17 +41,16 @@ class Retention:
         """Delete the other checkpoints. Call only after a commit, which shows that the newest is finite."""
         best = self.find_best(folder)
         kept = {best.path if best else None, find_last_before_explosion(folder)}
-        for path in list_checkpoints(folder)[: -self.last]:
-            if path not in kept:
-                remove_checkpoint(path)
+        for checkpoint in readable_checkpoints(folder)[: -self.last]:
+            if checkpoint.path not in kept:
+                remove_checkpoint(checkpoint.path)
 
 
 def find_last_before_explosion(folder: Path) -> Path | None:
     """Return the newest checkpoint whose loss had not exploded, if that of a later one had."""
     has_seen_explosion = False
-    for path in reversed(list_checkpoints(folder)):
-        with suppress(ConfigurationError):  # it is damaged
-            if not read_checkpoint_metadata(path).loss_exploded:
-                return path if has_seen_explosion else None
-            has_seen_explosion = True
+    for checkpoint in reversed(readable_checkpoints(folder)):
+        if not checkpoint.loss_exploded:
+            return checkpoint.path if has_seen_explosion else None
+        has_seen_explosion = True
     return None

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.checkpoint.files import (
-    FORMAT_VERSION,
     begin_checkpoint,
     checkpoint_path,
     commit_checkpoint,
@@ -28,6 +27,7 @@ from geartrain.checkpoint.serialization import STATE_FILE, TENSOR_FILE, write_st
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.output_files import lock_folder, make_folder, wrap_write_errors
 from geartrain.common.storage import wrap_read_errors
+from geartrain.common.stored_formats import CHECKPOINT
 from geartrain.core.trace.run_files import checksummed_json
 
 _RUN_PREFIX = "run-"
@@ -84,7 +84,6 @@ def write_checkpoint(folder: Path, steps: int, state: Mapping[str, Any], run: Ma
             begin_checkpoint(checkpoint, [state_folder / STATE_FILE, state_folder / TENSOR_FILE])
             write_state(state_folder, state)
             metadata = {
-                "format": FORMAT_VERSION,
                 "step": steps,
                 "run": dict(run),
                 "layout_independent": False,
@@ -96,7 +95,7 @@ def write_checkpoint(folder: Path, steps: int, state: Mapping[str, Any], run: Ma
                 "state_checksums": folder_checksums(state_folder, checkpoint),
                 "log_checksums": {},
             }
-            commit_checkpoint(checkpoint, checksummed_json(metadata))
+            commit_checkpoint(checkpoint, checksummed_json(CHECKPOINT.stamp(metadata)))
     except GeartrainError:
         with suppress(OSError):
             remove_checkpoint(checkpoint)

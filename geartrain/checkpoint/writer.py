@@ -38,6 +38,7 @@ from geartrain.common.errors import OutputError
 from geartrain.common.input_files import file_checksum
 from geartrain.common.output_files import check_claim, claim_folder, wrap_write_errors
 from geartrain.common.storage import is_remote, remove_tree, write_file
+from geartrain.common.stored_formats import CHECKPOINT
 from geartrain.common.written_files import record_files
 from geartrain.core.context import Context
 from geartrain.core.control_plane import CHECKPOINT_WRITE_LOG_NAME
@@ -269,7 +270,7 @@ class CheckpointWriter:
         }
         self._check_claim()
         with wrap_write_errors(checkpoint):
-            commit_checkpoint(checkpoint, checksummed_json(metadata))
+            commit_checkpoint(checkpoint, checksummed_json(CHECKPOINT.stamp(metadata)))
         if self._all_disks is not None:
             self._all_disks.arrive_and_wait("committed", snapshot.steps)
         logger.info("Saved the checkpoint %s", checkpoint)

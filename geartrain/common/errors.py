@@ -70,6 +70,10 @@ class ConfigurationError(GeartrainError):
     """Raised for invalid user input, before anything has run."""
 
 
+class FormatVersionError(ConfigurationError):
+    """Raised for a checkpoint or other stored data whose format this release cannot read, such as a newer one."""
+
+
 class UnitError(ConfigurationError, ValueError):
     """Raised when a quantity has a missing or wrong unit."""
 

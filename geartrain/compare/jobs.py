@@ -13,7 +13,6 @@ from geartrain.compare.measure import measure_run, try_to_save, with_error
 from geartrain.compare.output_folder import comparable_values
 from geartrain.compare.retiming import RetimingEngines
 from geartrain.core.results.run_result import RunResult
-from geartrain.core.trace.run_files import RUN_FILE
 from geartrain.reports.loader import read_run
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.trainer.run.resume import with_resume_point
@@ -69,11 +68,6 @@ def _find_resume_point(grid: Grid, job: Job) -> Startup:
     options = job.options
     startup = job.startup
     assert options.out is not None, "a resumed comparison has a folder"
-    if (options.out / RUN_FILE).exists():
-        try:
-            read_run(options.out, require_checksum=True)
-        except TaskError as error:
-            startup = startup.with_notes(f"{error}; it runs again")
     if not options.checkpoint_every:
         return startup
     return with_resume_point(startup, options.out, earlier_run_folders(grid, job))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +21,7 @@ from geartrain.common.errors import ConfigurationError, GeartrainError, OutputEr
 from geartrain.common.input_files import changed_files
 from geartrain.common.options import Option
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
+from geartrain.common.stored_formats import COMPARISON, with_remedy
 from geartrain.compare.grid import Adjustments, Grid, LrSearchKey, folder_name, lr_search_key
 from geartrain.compare.saved_task import check_saved_task_is_trusted
 from geartrain.core.results.run_result import ONE_WORKER, Baseline, RunSetup
@@ -32,8 +33,9 @@ from geartrain.reports.loader import (
     SavedGrid,
     read_baselines,
     read_grid,
+    read_run,
 )
-from geartrain.trainer.run.resume import CHECKPOINT_DIR
+from geartrain.trainer.run.resume import CHECKPOINT_DIR, check_run_folder
 
 OP_TIMINGS_FILE = "compute.json"
 LATEX_FILE = "compare.tex"
@@ -60,6 +62,7 @@ class ComparisonFolder:
         saved = read_grid(path)
         _check_resumable(path, saved, grid)
         self.baselines = read_baselines(path)
+        check_run_folders(path / name for name in saved.runs)
         earlier = {*saved.earlier_workers, *_worker_counts(saved.runs)}
         self.grid = replace(
             grid,
@@ -104,7 +107,17 @@ def _saved(grid: Grid) -> bytes:
             "runs": grid.setups,
         }
     )
-    return checksummed_json({**dict(saved), "runs": {name: dict(setup) for name, setup in saved.runs.items()}})
+    runs = {name: dict(setup) for name, setup in saved.runs.items()}
+    return checksummed_json(COMPARISON.stamp({**dict(saved), "runs": runs}))
+
+
+def check_run_folders(folders: Iterable[Path]) -> None:
+    """Raise `ConfigurationError` if one of these runs cannot be read. Later, that would count as the run's failure."""
+    for folder in folders:
+        if (folder / RUN_FILE).exists():
+            with with_remedy("restore it, or delete it to repeat that run"):
+                read_run(folder, require_checksum=True)
+        check_run_folder(folder)
 
 
 def _has_added_scale(setup: RunSetup, saved: SavedGrid) -> bool:

@@ -23,6 +23,7 @@ from geartrain.attach.job import PROGRESS_KEY, AttachedJob
 from geartrain.attach.pool_script import num_finished_trainings
 from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import StrategyError
+from geartrain.common.stored_formats import EMBEDDED_STATE, JOB_STATE
 from geartrain.common.torch_compat import tree_leaves
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.strategy import Strategy
@@ -229,11 +230,12 @@ class TrainingLoopAdapter:
         if self._ctx.elastic is None and num_finished_trainings() == 0:
             return None
         hooks = self.job.state_dict()
+        del hooks[JOB_STATE.key]
         progress = hooks.pop(PROGRESS_KEY)
         shared = {**hooks, _LOCAL_KEY: None}  # a worker can do without its own generators, as one that joins does
         if any(isinstance(leaf, Tensor) for leaf in tree_leaves(shared)):
             return None
-        return {"strategy": str(self.strategy), "hooks": hooks, PROGRESS_KEY: progress}
+        return EMBEDDED_STATE.stamp({"strategy": str(self.strategy), "hooks": hooks, PROGRESS_KEY: progress})
 
     def save_strategy_state(self, folder: Path) -> None:
         """Save each worker's strategy state in `folder`. Call on all workers at the same point.
@@ -249,6 +251,7 @@ class TrainingLoopAdapter:
             self._swap_local_and_synchronized_weights()
             try:
                 state: dict[str, Any] = {"hooks": self.job.state_dict()}
+                del state["hooks"][JOB_STATE.key]
                 progress = state["hooks"].pop(PROGRESS_KEY)
                 if self.job.driver.num_ended_steps or self._ctx.elastic is not None:  # or the library has the position
                     state[PROGRESS_KEY] = progress
@@ -274,27 +277,32 @@ class TrainingLoopAdapter:
         """
         if self.job is None:
             return
-        if embedded is None:
-            state = StrategyStateStore(folder, self._ctx, self.strategy, self._model).read()
-        elif embedded["strategy"] == str(self.strategy) and self._ctx.elastic is not None:
-            state = embedded
-            if self._ctx.rank > 0 and _LOCAL_KEY in embedded["hooks"]:  # workers must not round alike
-                state = {**embedded, "hooks": {**embedded["hooks"], _LOCAL_KEY: None}}
-        else:  # the weights and the optimizer are complete, so any strategy can continue from them
-            state = {**embedded, "hooks": {}}
-        if state is None:
-            if self._step_hooks.state_dict():
-                warnings.warn(
-                    f"there is no state of {self.strategy.name} in {str(folder)!r}, so the strategy restarts from "
-                    "the weights of the checkpoint",
-                    stacklevel=2,
-                )
+        if embedded is not None:
+            checkpoint = str(folder).removesuffix(STATE_FOLDER_SUFFIX)
+            with EMBEDDED_STATE.loading(embedded, f"in {checkpoint!r}") as saved:
+                hooks = saved["hooks"]
+                if saved["strategy"] != str(self.strategy) or self._ctx.elastic is None:
+                    hooks = {}  # the weights and the optimizer are complete, so any strategy can continue from them
+                elif self._ctx.rank > 0 and _LOCAL_KEY in hooks:  # workers must not round alike
+                    hooks = {**hooks, _LOCAL_KEY: None}
+                self._load_state(self.job, {"hooks": hooks, PROGRESS_KEY: saved[PROGRESS_KEY]})
             return
-        with report_invalid_state(folder):
-            if "model" in state:
-                self._model.load_state_dict(state["model"])
-                self._optimizer.load_state_dict(state["optimizer"])
-            if state["hooks"]:
-                self.job.load_state_dict(state["hooks"])
-            if PROGRESS_KEY in state and (self.job.driver.plan.batch or self._ctx.elastic is not None):
-                self.job.driver.load_state_dict(state[PROGRESS_KEY])
+        state = StrategyStateStore(folder, self._ctx, self.strategy, self._model).read()
+        if state is not None:
+            with report_invalid_state(folder):
+                self._load_state(self.job, state)
+        elif self._step_hooks.state_dict():
+            warnings.warn(
+                f"there is no state of {self.strategy.name} in {str(folder)!r}, so the strategy restarts from "
+                "the weights of the checkpoint",
+                stacklevel=2,
+            )
+
+    def _load_state(self, job: AttachedJob, state: dict[str, Any]) -> None:
+        if "model" in state:
+            self._model.load_state_dict(state["model"])
+            self._optimizer.load_state_dict(state["optimizer"])
+        if state["hooks"]:
+            job.load_state_dict(JOB_STATE.stamp({**state["hooks"], PROGRESS_KEY: None}))
+        if PROGRESS_KEY in state and (job.driver.plan.batch or self._ctx.elastic is not None):
+            job.driver.load_state_dict(state[PROGRESS_KEY])

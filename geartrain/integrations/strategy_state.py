@@ -8,7 +8,7 @@ import re
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -18,9 +18,10 @@ from geartrain.attach.job import PROGRESS_KEY
 from geartrain.checkpoint.files import Checksums, folder_checksums
 from geartrain.checkpoint.resharding import LazyWorkerStates
 from geartrain.checkpoint.serialization import read_state, report_invalid_state, write_state
-from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.common.input_files import file_checksum, validate_data
+from geartrain.common.errors import ConfigurationError, FormatVersionError, StrategyError
+from geartrain.common.input_files import file_checksum
 from geartrain.common.output_files import check_no_symlinks, wrap_write_errors, write_files_atomically
+from geartrain.common.stored_formats import STATE_FOLDER
 from geartrain.common.written_files import record_folder, remove_written_files
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import trainable_parameters
@@ -82,7 +83,7 @@ class StrategyStateStore:
             folder = self._folder / f"worker-{ctx.rank}-of-{ctx.num_workers}"
             write_state(folder, state)
             manifest = _StateManifest(str(self._strategy), self._model_digest, folder_checksums(folder, folder))
-            write_files_atomically({folder / _MANIFEST_FILE: checksummed_json(asdict(manifest))})
+            write_files_atomically({folder / _MANIFEST_FILE: checksummed_json(STATE_FOLDER.stamp(asdict(manifest)))})
             with wrap_write_errors(folder):
                 record_folder(folder, folder.name)
             logger.info("Saved the strategy state in %s", folder)
@@ -92,8 +93,11 @@ class StrategyStateStore:
         """Return this worker's state, or None if there is none. If one worker fails, all raise `StrategyError`."""
         state = None
         problem = ""
+        remedy = "use another checkpoint, or move this folder away to restart the strategy from the saved weights"
         try:
             state = self._read_local_state()
+        except FormatVersionError as error:
+            problem, _, remedy = str(error).partition("\n  ")
         except ConfigurationError as error:
             problem = str(error).splitlines()[0]
         # The workers must fail together, or the others would wait for the failed one in their first collective.
@@ -104,8 +108,7 @@ class StrategyStateStore:
         if failed:
             raise StrategyError(
                 f"cannot resume from the strategy state in {str(self._folder)!r}: "
-                f"{problem or 'that of another worker is damaged or missing'}\n"
-                "  use another checkpoint, or move this folder away to restart the strategy from the saved weights"
+                f"{problem or 'that of another worker is damaged or missing'}\n  {remedy}"
             )
         return state
 
@@ -139,9 +142,7 @@ class StrategyStateStore:
 
     def _read_and_verify_state(self, folder: Path) -> dict[str, Any]:
         path = folder / _MANIFEST_FILE
-        description = "strategy state"
-        content = read_checksummed_json(path, description)
-        manifest = validate_data(_StateManifest, content, repr(str(path)), description, StrategyError)
+        manifest = cast(_StateManifest, read_checksummed_json(path, STATE_FOLDER, _StateManifest))
         if manifest.strategy != str(self._strategy):
             raise StrategyError(f"it was saved by {manifest.strategy}, and this run uses {self._strategy}")
         if manifest.model != self._model_digest:

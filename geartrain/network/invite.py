@@ -11,12 +11,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, FormatVersionError
 from geartrain.common.options import Option
 from geartrain.common.output_files import write_private_file
 from geartrain.common.redaction import redact_invites
 
 INVITE_PREFIX = "gt1-"
+"""Its number is the version of the format."""
 
 SERVER_NAME = "geartrain"
 """The name in the certificate. Nodes pin the certificate itself, so it stays valid if the server's address changes."""
@@ -31,6 +32,7 @@ _FINGERPRINT_BYTES = 18
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
 # Text and not packed bytes, because that is how `redact_invites` recognizes even a part of an invite.
 _FIELDS = re.compile(r"(\S+) (\S+) ([LH])([0-9]{1,6}) (\S+) (\S{24})")
+_NEWER_PREFIX = re.compile(r"(?:geartrain\s*join\s*)?gt([2-9]|[1-9][0-9]+)-")
 INVITE_HINT = "  use the whole line that `geartrain invite` printed, or a file that contains it"
 
 
@@ -86,16 +88,18 @@ class Invite:
         return INVITE_PREFIX + base64.urlsafe_b64encode(fields.encode()).decode().rstrip("=")
 
     @classmethod
-    def parse(cls, line: str) -> Invite:
+    def parse(cls, line: str, source: str = "the invite") -> Invite:
         """Invert `encode`. Raises `ConfigurationError`, which never quotes the line."""
         # It may be the whole command that `geartrain invite` has printed, which a mail program may have wrapped.
         line = "".join(line.split()).removeprefix("geartrainjoin")
+        if _NEWER_PREFIX.match(line):
+            raise FormatVersionError(f"{source} is from a newer geartrain\n  upgrade geartrain to use it")
         fields = None
         if line.startswith(INVITE_PREFIX):
             with suppress(ValueError):
                 fields = _FIELDS.fullmatch(base64.urlsafe_b64decode(line.removeprefix(INVITE_PREFIX) + "==").decode())
         if fields is None:
-            raise ConfigurationError(f"the invite is incomplete or damaged\n{INVITE_HINT}")
+            raise ConfigurationError(f"{source} is incomplete or damaged\n{INVITE_HINT}")
         address, user, role, min_nodes, token, fingerprint = fields.groups()
         return cls(address, fingerprint, user, token, can_launch=role == "L", min_nodes=int(min_nodes))
 
@@ -103,7 +107,8 @@ class Invite:
     def load(cls, source: str | os.PathLike[str]) -> Invite:
         """Return the invite given as its line or as the path of its file. Raises `ConfigurationError`."""
         text = os.fspath(source)
-        if INVITE_PREFIX in text and not os.path.exists(os.path.expanduser(text)):
+        is_line = INVITE_PREFIX in text or _NEWER_PREFIX.match(text)
+        if is_line and not os.path.exists(os.path.expanduser(text)):
             return cls.parse(text)
         try:
             with Path(text).expanduser().open(encoding="utf-8-sig", errors="replace") as file:
@@ -111,7 +116,7 @@ class Invite:
         except OSError as error:
             path = redact_invites(text)  # it may be an invite that has lost its beginning
             raise ConfigurationError(f"cannot read the invite {path}: {error.strerror}\n{INVITE_HINT}") from None
-        return cls.parse(line)
+        return cls.parse(line, f"the invite in {text}")
 
     def write(self, path: str | os.PathLike[str]) -> None:
         """Atomically write the invite to a file that only this user can read."""

@@ -12,10 +12,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psutil
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
-from geartrain.common.errors import RunError
+from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.output_files import wrap_write_errors, write_private_file
+from geartrain.common.stored_formats import POOL
 from geartrain.pool.nats_program import install_nats_server
 from geartrain.pool.users import Credentials
 
@@ -56,13 +57,15 @@ class ServerProcess:
 
     def last_started(self) -> RunningServer:
         """Return the record of the last start."""
-        return RunningServer.model_validate_json(self._record_path.read_bytes())
+        return POOL.read(self._record_path, RunningServer, remedy="stop the pool's nats-server, and delete the file")
 
     def running(self) -> RunningServer | None:
         """Return the record of the server, if it is alive."""
         try:
             process = self.last_started()
-        except (OSError, ValidationError):
+        except ConfigurationError:
+            if self._record_path.exists():  # checked afterwards, since `serve --stop` may delete it at any time
+                raise
             return None
         return process if _is_alive(process) else None
 
@@ -94,7 +97,7 @@ class ServerProcess:
                 listen_address=listen_address,
                 is_background=is_background,
             )
-            write_private_file(self._record_path, process.model_dump_json())
+            write_private_file(self._record_path, POOL.dump(process))
             yield child
             cleanup.pop_all()
 

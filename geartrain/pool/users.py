@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import secrets
 import ssl
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, Field
 
-from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import write_private_file
+from geartrain.common.stored_formats import POOL
 from geartrain.network.connection import subject
 from geartrain.network.invite import OWNER, SERVER_NAME, Invite, certificate_fingerprint
 from geartrain.pool.addresses import own_ip_address
@@ -66,17 +65,14 @@ class Credentials(BaseModel):
 
 
 def load_credentials(path: Path) -> Credentials:
-    """Read what `save_credentials` has written. Raises `ConfigurationError` if the file is damaged."""
-    with suppress(ValidationError):  # it quotes its input, so it must not be chained
-        return Credentials.model_validate_json(path.read_bytes())
-    raise ConfigurationError(
-        "{} is damaged\n  restore it, or delete {} and invite all machines again", path, path.parent.parent
-    )
+    """Read what `save_credentials` has written. Raises `ConfigurationError` if the file is damaged or newer."""
+    remedy = f"restore it, or delete {path.parent.parent} and invite all machines again"
+    return POOL.read(path, Credentials, remedy=remedy)
 
 
 def save_credentials(credentials: Credentials, path: Path) -> None:
     """Atomically write the credentials to a file that only this user can read."""
-    write_private_file(path, credentials.model_dump_json())
+    write_private_file(path, POOL.dump(credentials))
 
 
 def create_credentials() -> Credentials:

@@ -13,14 +13,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, cast
 
 from pydantic import BaseModel, Field
 
-from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.common.errors import ConfigurationError, FormatVersionError, TaskError
 from geartrain.common.input_files import file_checksum, read_bytes, validate_json
 from geartrain.common.resource_limits import MAX_SEED
 from geartrain.common.storage import wrap_read_errors
+from geartrain.common.stored_formats import COMPARISON, RUN_RESULT, with_remedy
 from geartrain.core.results.run_result import Baseline, RunResult, RunSetup
 from geartrain.core.results.schemas import Count
 from geartrain.core.trace.run_files import (
@@ -35,6 +36,8 @@ from geartrain.reports.schemas import ArgumentsSchema, FiniteFloat, StepSchema, 
 RESULTS_FILE = "compare.json"
 GRID_FILE = "grid.json"
 BASELINES_FILE = "baselines.json"
+
+_START_OVER = "restore it, or start the comparison again in another folder"
 
 JsonObject = Mapping[str, Any]
 
@@ -74,7 +77,6 @@ class SavedGrid(BaseModel):
         runs: Each run by the name of its folder, in order.
     """
 
-    format: Literal[4] = 4
     arguments: ArgumentsSchema
     restorable: bool = False
     files: dict[str, str]
@@ -91,20 +93,22 @@ def read_grid(folder: Path) -> SavedGrid:
             f"there is no comparison to resume in {str(folder)!r}: it has no {GRID_FILE}\n"
             "  give the output folder of `compare`"
         )
-    return cast(SavedGrid, read_checksummed_json(folder / GRID_FILE, "description of a grid", SavedGrid))
+    with with_remedy(_START_OVER):
+        return cast(SavedGrid, read_checksummed_json(folder / GRID_FILE, COMPARISON, SavedGrid))
 
 
 def read_baselines(folder: Path) -> dict[str, Baseline]:
     """Read a comparison's single-worker runs, by `RunSetup.baseline_name`."""
-    return read_checksummed_json(folder / BASELINES_FILE, "list of baselines", dict[str, Baseline])
+    with with_remedy(_START_OVER):
+        return read_checksummed_json(folder / BASELINES_FILE, "list of baselines", dict[str, Baseline])
 
 
 def read_run(folder: Path, *, require_checksum: bool = False) -> RunResult:
     """Read the result in a run's folder. Raises `TaskError` if its run.json is missing or damaged."""
     try:
-        content = read_checksummed_json(
-            folder / RUN_FILE, "record of a run", RunResult, require_checksum=require_checksum
-        )
+        content = read_checksummed_json(folder / RUN_FILE, RUN_RESULT, RunResult, require_checksum=require_checksum)
+    except FormatVersionError:
+        raise
     except ConfigurationError as error:
         raise TaskError(str(error)) from error
     return cast(RunResult, content).replace(out=folder, baseline=None, from_cache=False)
@@ -140,6 +144,8 @@ def _read_tree(root: Path, on_damage: Callable[[str], None]) -> dict[Path, RunRe
     for path in run_files:
         try:
             saved[path.parent] = read_run(path.parent)
+        except FormatVersionError as error:
+            problems.append(str(error))
         except TaskError as error:
             problems.append(f"{error}\n  remove it, or run it again")
     if problems and not saved:

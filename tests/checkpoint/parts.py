@@ -6,7 +6,6 @@ from dataclasses import dataclass
 import torch
 
 from geartrain.checkpoint.files import (
-    FORMAT_VERSION,
     begin_checkpoint,
     checkpoint_path,
     commit_checkpoint,
@@ -14,6 +13,7 @@ from geartrain.checkpoint.files import (
     read_checkpoint_metadata,
 )
 from geartrain.common.storage import write_file
+from geartrain.common.stored_formats import CHECKPOINT
 from geartrain.common.written_files import record_files
 from geartrain.core.trace.incremental_logs import LogSegment, dump_log_segment
 from geartrain.core.trace.rank_log import RankLog, StepLogEntry
@@ -42,7 +42,7 @@ def make_checkpoint(folder, step, *, commit=True, **fields):
     for name in names:
         write_file(path / name, b"{}")
     metadata = {
-        "format": FORMAT_VERSION,
+        "format": CHECKPOINT.version,
         "step": step,
         "run": {"strategy": "ddp", "seed": 0},
         "layout_independent": False,

@@ -16,6 +16,7 @@ from geartrain.checkpoint.files import (
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.input_files import file_checksum
 from geartrain.common.storage import list_files, write_file
+from geartrain.common.stored_formats import CHECKPOINT
 from geartrain.core.trace.rank_log import RankLog, RunRecord
 from tests.checkpoint.parts import StubStrategy, make_checkpoint, make_logs, make_metadata, saved_steps, sha256
 
@@ -74,7 +75,7 @@ def test_file_that_links_to_equal_content_is_rejected(tmp_path):
         ({"num_workers": 0, "num_services": 2}, False),
         ({"num_workers": 1}, False),
         ({"num_services": 1}, False),
-        ({"format": files.FORMAT_VERSION + 1}, False),
+        ({"format": CHECKPOINT.version + 1}, False),
     ],
 )
 def test_metadata_must_be_consistent(fields, is_valid, tmp_path):

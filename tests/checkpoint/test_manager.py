@@ -148,7 +148,7 @@ def test_saving_takes_no_virtual_time(tmp_path):
         ({"time": "noon"}, r"time: expected a number"),
         ({"state_checksums": ["rank-000"]}, r"state_checksums: expected an object"),
         ({"ranks": [0]}, "rank counts are inconsistent"),
-        ({"format": 1}, "written by another version"),
+        ({"format": 1}, "reads none before 8"),
         ({"state_checksums": {"/dev/zero": "0"}}, "should match pattern"),
         ({"state_checksums": {"../secret": "0" * 64}}, "should match pattern"),
         ({"step": -1}, "step: .*greater than or equal to 0"),
@@ -220,7 +220,7 @@ def test_saved_deleted_skipped_and_loaded_checkpoints_are_logged(tmp_path, caplo
     with pytest.warns(UserWarning, match="step-00000006"):
         checkpoint = latest_checkpoint(tmp_path)
     train(tmp_path, steps=5, resume=checkpoint)
-    assert logged_events() == [("Skipped", 6), ("Deleted", 6), ("Loaded", 4)]
+    assert logged_events() == [("Skipped", 6), ("Moved", 6), ("Loaded", 4)]
 
 
 def test_latest_is_none_if_all_are_corrupt(tmp_path):

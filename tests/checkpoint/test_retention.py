@@ -122,9 +122,9 @@ def test_checkpoints_before_the_last_ones_are_removed(options, expected, tmp_pat
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ({"best_metric": "score"}, [3, 7]),
-        ({"best_metric": "score", "lower_is_better": True}, [4, 7]),
-        ({"best_metric": "other"}, [7]),
+        ({"best_metric": "score"}, [1, 3, 7]),
+        ({"best_metric": "score", "lower_is_better": True}, [1, 4, 7]),
+        ({"best_metric": "other"}, [1, 7]),
     ],
 )
 def test_earliest_of_the_best_is_kept_past_damaged_and_unevaluated_checkpoints(options, expected, tmp_path):
@@ -142,8 +142,8 @@ def test_earliest_of_the_best_is_kept_past_damaged_and_unevaluated_checkpoints(o
         ("ok exploded ok ok", [4]),
         ("ok exploded ok exploded", [3, 4]),
         ("exploded exploded", [2]),
-        ("ok damaged exploded", [1, 3]),
-        ("ok damaged", [2]),
+        ("ok damaged exploded", [1, 2, 3]),
+        ("ok damaged", [1, 2]),
     ],
 )
 def test_last_checkpoint_before_an_explosion_is_kept_until_the_loss_recovers(states, expected, tmp_path):

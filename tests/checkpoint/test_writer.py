@@ -8,7 +8,6 @@ import pytest
 from geartrain.checkpoint import writer as writer_module
 from geartrain.checkpoint.dcp import DistributedCheckpointWriter, read_model_state
 from geartrain.checkpoint.files import (
-    FORMAT_VERSION,
     checkpoint_path,
     read_checkpoint_metadata,
     remove_checkpoints_after,
@@ -17,6 +16,7 @@ from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.writer import CheckpointWriter, Snapshot
 from geartrain.common.errors import OutputError
 from geartrain.common.storage import list_files
+from geartrain.common.stored_formats import CHECKPOINT
 from tests.checkpoint.parts import make_checkpoint, saved_steps, scalar, sha256
 from tests.trainer.ranks import Blocked, Ranks
 
@@ -35,7 +35,7 @@ def make_snapshot(ctx, folder, steps=2, ranks=None):
         state = {"model": {f"stage{ctx.rank}": scalar(ctx.rank)}}
         shards = DistributedCheckpointWriter(checkpoint_path(folder, steps), ctx.rank, ctx.num_workers, state)
     metadata = {
-        "format": FORMAT_VERSION,
+        "format": CHECKPOINT.version,
         "step": steps,
         "run": {},
         "layout_independent": False,

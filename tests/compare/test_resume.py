@@ -88,12 +88,16 @@ def changed(path, old, new):
     path.write_text(text.replace(old, new, 1))
 
 
-def test_modified_record_is_rerun(tmp_path):
+def test_modified_record_is_rerun_only_once_it_is_deleted(tmp_path):
     run_grid(grid(out=tmp_path), RecordingProgress())
-    changed(tmp_path / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json", '"4": -0.5', '"4": -0.1')
+    path = tmp_path / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json"
+    changed(path, '"4": -0.5', '"4": -0.1')
+    with pytest.raises(ConfigurationError, match=r"run\.json' is damaged"):
+        resume_grid(tmp_path)
+    path.unlink()
     second, engine = resume_grid(tmp_path)
     assert [call[0] for call in engine.calls] == ["fake:time=1,nbytes=1000"]
-    assert "is damaged" in second.results[0].notes[0] and second.results[0].final_loss == -0.5
+    assert second.results[0].final_loss == -0.5
 
 
 @pytest.mark.parametrize("name", ["grid.json", "baselines.json"])

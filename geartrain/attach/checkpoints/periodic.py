@@ -21,10 +21,12 @@ from geartrain.attach.checkpoints.loop_state import LoopState
 from geartrain.attach.step_driver import StepDriver, StepObserver
 from geartrain.checkpoint.files import (
     checkpoint_path,
+    find_last_valid_checkpoint,
     latest_checkpoint,
     list_checkpoints,
     rank_folder,
     read_checkpoint_metadata,
+    readable_checkpoints,
     remove_checkpoint,
     remove_checkpoints_after,
 )
@@ -230,7 +232,9 @@ class LoopCheckpointer(StepObserver):
             while step > 0 and self._on_any_worker(step not in candidates):
                 step = int(min(self._driver.all_gather(max((each for each in candidates if each < step), default=0))))
         if step == 0 and self._on_any_worker(is_needed and bool(list_checkpoints(folder))):
-            raise ConfigurationError(f"{str(run)!r} has checkpoints, but none is complete; start a new run")
+            _, problems = find_last_valid_checkpoint(folder)
+            reason = problems[0] if problems else f"{str(run)!r} has checkpoints, but none is complete"
+            raise ConfigurationError("cannot resume: {}\n  restore it from a copy, or start a new run", reason)
         return step or None
 
     # --- periodic checkpoints ---
@@ -320,8 +324,8 @@ class LoopCheckpointer(StepObserver):
             return
         folder = worker_folder(run, self._rank)
         with suppress(OSError):
-            for checkpoint in list_checkpoints(folder):
-                remove_checkpoint(checkpoint)
+            for checkpoint in readable_checkpoints(folder):
+                remove_checkpoint(checkpoint.path)
             # Beside other runs, the empty folder shows that the last one has nothing to resume.
             if len(list_runs(self._parent)) == 1 and not list_checkpoints(run):
                 (self._parent / _IGNORE_FILE).unlink(missing_ok=True)

@@ -16,14 +16,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.input_files import validate_data
 from geartrain.common.options import Option
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
 from geartrain.common.storage import remove_empty_folders
-from geartrain.compare.output_folder import OP_TIMINGS_FILE, check_input_files, diff_configs
+from geartrain.common.stored_formats import SEARCH, with_remedy
+from geartrain.compare.output_folder import OP_TIMINGS_FILE, check_input_files, check_run_folders, diff_configs
 from geartrain.compare.saved_task import check_saved_task_is_trusted
 from geartrain.compare.search.candidate import Candidate, Curve
 from geartrain.core.trace.run_files import checksummed_json, read_checksummed_json
@@ -98,7 +98,7 @@ class SearchFolder:
             self._write()
 
     def _write(self) -> None:
-        write_files_atomically({self.path / SEARCH_FILE: checksummed_json(asdict(self._saved))})
+        write_files_atomically({self.path / SEARCH_FILE: checksummed_json(SEARCH.stamp(asdict(self._saved)))})
 
 
 @contextmanager
@@ -116,6 +116,7 @@ def open_search_folder(path: Path, new: SavedSearch, *, resume: bool, overwrite:
             yield SearchFolder(path, new)
             return
         saved = _read_search(path)
+        check_run_folders([*path.glob(f"{RACE_DIR}/*/"), *path.glob(f"{CONFIRMATION_DIR}/*/")])
         check_input_files(path, saved.files, new.files)
         differences = diff_configs(saved.job, new.job)
         if differences:
@@ -156,5 +157,5 @@ def _candidate_folders(path: Path) -> list[str]:
 
 
 def _read_search(path: Path) -> SavedSearch:
-    content = read_checksummed_json(path / SEARCH_FILE, "search")
-    return validate_data(SavedSearch, content, repr(str(path / SEARCH_FILE)), "search", ConfigurationError)
+    with with_remedy("restore it, or start the search again in another folder"):
+        return cast(SavedSearch, read_checksummed_json(path / SEARCH_FILE, SEARCH, SavedSearch))

@@ -18,6 +18,7 @@ from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better, su
 from geartrain.common.number_format import format_metric, format_metrics
 from geartrain.common.output_files import write_files_into_folder
 from geartrain.common.result import Paragraph, load_renderer
+from geartrain.common.stored_formats import RUN_RESULT
 from geartrain.common.terminal_text import escape_control_characters, wrap_text
 from geartrain.common.units import format_time
 from geartrain.core.adaptation import StrategyChange
@@ -188,7 +189,7 @@ class RunResult(FieldGroup):
         from_cache: Whether a resumed comparison read this result instead of running it again.
     """
 
-    format: Literal[3] = 3
+    format: int = RUN_RESULT.version
 
     setup: RunSetup
     quality: Quality = Field(default_factory=Quality)

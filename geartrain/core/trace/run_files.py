@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 from geartrain import __version__
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
+from geartrain.common.stored_formats import StoredFormat
 
 if TYPE_CHECKING:  # predictions write JSON too, and should not wait for the classes of logs
     from geartrain.core.trace.rank_log import RunRecord
@@ -105,24 +106,27 @@ def checksummed_json(value: Mapping[str, Any]) -> bytes:
 
 
 def read_checksummed_json(
-    path: Path, description: str, schema: Any = None, *, require_checksum: bool = True
+    path: Path, kind: StoredFormat | str, schema: Any = None, *, require_checksum: bool = True
 ) -> dict[str, Any]:
-    """Read a file written by `checksummed_json` and return its content without the checksum.
+    """Read a file written by `checksummed_json` and return its content, in the current format, without the checksum.
 
     Args:
         path: File to read.
-        description: Name of the content in error messages, e.g. "checkpoint".
+        kind: The file's format or, if another file holds its version, the name of its content in error messages.
         schema: A `TypedDict` or dict type that the content must match.
         require_checksum: If False, also accept a file that has no checksum.
 
     Raises:
         ConfigurationError: If the content does not match the schema or the checksum.
+        FormatVersionError: If this release cannot read its format.
     """
+    description = kind if isinstance(kind, str) else kind.description
     content = read_json(path, description, ConfigurationError, max_bytes=MAX_RUN_FILE_BYTES)
     checksum = content.pop(CHECKSUM_KEY, None) if isinstance(content, dict) else None
+    current = content if isinstance(kind, str) else kind.upgrade(content, repr(str(path)))
     # The schema comes first, because its message names the key.
     valid: dict[str, Any] = validate_data(
-        schema or dict[str, Any], content, repr(str(path)), description, ConfigurationError
+        schema or dict[str, Any], current, repr(str(path)), description, ConfigurationError
     )
     if checksum is None and require_checksum:
         raise ConfigurationError(

@@ -6,20 +6,21 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import cast
 
 from geartrain.checkpoint.files import (
     CheckpointMetadata,
+    check_checkpoint_formats,
     find_last_valid_checkpoint,
     list_checkpoints,
     read_checkpoint_metadata,
     read_saved_logs,
 )
-from geartrain.common.errors import ConfigurationError
-from geartrain.common.input_files import read_json, validate_data
 from geartrain.common.options import Option
 from geartrain.common.output_files import make_folder, write_files_atomically
+from geartrain.common.stored_formats import RUN_RESULT, with_remedy
 from geartrain.core.results.groups import Metric
-from geartrain.core.trace.run_files import MAX_RUN_FILE_BYTES, RUN_FILE, pretty_json
+from geartrain.core.trace.run_files import RUN_FILE, pretty_json, read_checksummed_json
 from geartrain.trainer.run.measurements import global_losses, idle_steps, mean_strategy_metrics
 from geartrain.trainer.run.startup import Startup
 
@@ -29,12 +30,19 @@ CHECKPOINT_DIR = "checkpoints"
 HISTORY_FILE = "history.json"
 
 
+def check_run_folder(out: Path) -> None:
+    """Raise `ConfigurationError` if resuming in `out` would replace a file that this release cannot read."""
+    check_checkpoint_formats(out / CHECKPOINT_DIR)
+    _read_histories(out)
+
+
 def with_resume_point(startup: Startup, out: Path, other_runs: Sequence[Path] = ()) -> Startup:
     """Return `startup` with the last valid checkpoint in `out` as `checkpoint`, and a note for each damaged one.
 
     Args:
         other_runs: Folders of the same run with other numbers of workers. They count if it has no checkpoint yet.
     """
+    _read_histories(out)  # before the run changes anything
     checkpoint, found_problems = find_last_valid_checkpoint(out / CHECKPOINT_DIR)
     problems = list(found_problems)
     if checkpoint is None and not problems:
@@ -78,6 +86,16 @@ class _SavedHistory:
     quality: History
 
 
+def _read_histories(folder: Path) -> list[History]:
+    histories = []
+    for path in (folder / RUN_FILE, folder / CHECKPOINT_DIR / HISTORY_FILE):
+        if path.exists():
+            with with_remedy("restore it, or delete it to resume without the results that it held"):
+                saved = read_checksummed_json(path, RUN_RESULT, _SavedHistory, require_checksum=False)
+            histories.append(cast(_SavedHistory, saved).quality)
+    return histories
+
+
 def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, list[str]]:
     """Collect the losses and metrics up to the checkpoint `start`, and warnings about damaged logs.
 
@@ -87,17 +105,7 @@ def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, l
     history = History()
     notes = []
     history_path = folder / CHECKPOINT_DIR / HISTORY_FILE
-    for path in (folder / RUN_FILE, history_path):
-        if not path.exists():
-            continue
-        try:
-            content = read_json(path, "training result", ConfigurationError, MAX_RUN_FILE_BYTES)
-            saved = validate_data(
-                _SavedHistory, content, repr(str(path)), "training result", ConfigurationError
-            ).quality
-        except ConfigurationError as error:
-            notes.append(f"{error}; it is replaced")
-            continue
+    for saved in _read_histories(folder):
         history.losses.update({step: loss for step, loss in saved.losses.items() if step <= start.step})
         history.evaluations.update({step: values for step, values in saved.evaluations.items() if step <= start.step})
         for name, values in saved.strategy_metrics.items():
@@ -113,5 +121,5 @@ def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, l
     if missing > 0:
         notes.append(f"the logs in {str(start.path.parent)!r} have no valid loss for {missing} earlier step(s)")
     make_folder(history_path.parent)  # `start` may be in the folder of another run
-    write_files_atomically({history_path: pretty_json(_SavedHistory(history))})
+    write_files_atomically({history_path: pretty_json(RUN_RESULT.stamp({"quality": history}))})
     return history, notes

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from geartrain.common import parts
-from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.common.errors import ConfigurationError, FormatVersionError
 from geartrain.reports.loader import read_run
 from tests.run_results import make_result
 
@@ -31,7 +31,7 @@ def test_field_of_another_group_cannot_be_set():
 
 def test_file_of_the_flat_format_is_rejected(tmp_path):
     (tmp_path / "run.json").write_text(json.dumps({"format": 2, "command": "train", "strategy": "ddp"}))
-    with pytest.raises(TaskError, match="format"):
+    with pytest.raises(FormatVersionError, match="format 2"):
         read_run(tmp_path)
 
 

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.trainer.run.resume import History, describe_interruption, recover_history, with_resume_point
 from geartrain.trainer.run.startup import Startup
 from tests.checkpoint.parts import make_checkpoint, make_logs, make_metadata
@@ -60,8 +61,8 @@ def test_history_up_to_the_checkpoint_is_collected_and_outlives_its_sources(tmp_
     start = make_metadata(checkpoints, 3)
     assert recover_history(tmp_path, start) == (expected, [])
     (tmp_path / "run.json").write_text("damaged")
-    history, notes = recover_history(tmp_path, start)
-    assert (history, len(notes)) == (expected, 1)
+    with pytest.raises(ConfigurationError, match=r"run\.json"):
+        recover_history(tmp_path, start)
 
 
 def test_damaged_log_of_another_run_is_noted_and_the_rest_is_kept(tmp_path):
