@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
-from lightning.fabric.utilities.seed import _collect_rng_states, _set_rng_states
+from lightning.fabric.utilities import seed
 from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, Timer
 from lightning.pytorch.strategies import DDPStrategy
-from lightning.pytorch.trainer.call import _call_strategy_hook
+from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -22,6 +22,7 @@ from torch.utils.data import DistributedSampler
 
 from geartrain.attach.data.sharded_loader import LoadedStep
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
+from geartrain.attach.guards.library_releases import explain_missing_names, require_attributes
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.common.errors import StrategyError
@@ -40,6 +41,16 @@ StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
 
 LEFT_JOB_CHECKPOINT = "left-job.ckpt"
 """The file in the trainer's `default_root_dir` that the main node saves when its job is interrupted."""
+
+_PRIVATE_ATTRIBUTES = (
+    "_checkpoint_connector._select_ckpt_path",
+    "_checkpoint_connector.resume_start",
+    "fit_loop._data_fetcher",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._build_kwargs",
+    "fit_loop.epoch_loop._results",
+)
+"""What an elastic job uses of the `Trainer`. Setting one that a release lacks would have no effect."""
 
 
 class GeartrainStrategy(DDPStrategy):
@@ -141,19 +152,21 @@ class GeartrainStrategy(DDPStrategy):
 
     # --- elastic jobs ---
 
+    @explain_missing_names()
     def setup_environment(self) -> None:
         trainer = self.lightning_module.trainer
-        random_states = _collect_rng_states(include_cuda=False)
+        random_states = seed._collect_rng_states(include_cuda=False)
         super().setup_environment()
         if self.world_size == 1 or script_node() is not None:
             # DDP resets the seed here, unlike a single device. That would change the order of the samples.
-            _set_rng_states(random_states)
+            seed._set_rng_states(random_states)
         if self.world_size == 1:  # nor does a single device replace the samplers
             self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
             warnings.filterwarnings("ignore", "It is recommended to use .*sync_dist=True")
         if is_helper_node():
             self._leave_outputs_to_main_node()
         if trainer.state.fn == "fit" and script_node() is not None:
+            require_attributes(trainer, _PRIVATE_ATTRIBUTES)
             self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
             self._accumulation = trainer.accumulate_grad_batches
             self._set_while_training(trainer, "accumulate_grad_batches", 1)
@@ -313,7 +326,7 @@ class GeartrainStrategy(DDPStrategy):
         batch = self.precision_plugin.convert_input(batch)
         batch = self.batch_to_device(module._on_before_batch_transfer(batch))
         arguments = trainer.fit_loop.epoch_loop._build_kwargs({}, batch, batch_index)
-        output = _call_strategy_hook(trainer, "training_step", *arguments.values())
+        output = call._call_strategy_hook(trainer, "training_step", *arguments.values())
         return output["loss"] if isinstance(output, Mapping) else output
 
     def on_exception(self, exception: BaseException) -> None:

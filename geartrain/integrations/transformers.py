@@ -16,6 +16,7 @@ from transformers import Trainer, TrainerCallback
 
 from geartrain.attach.data.sharded_loader import LoadedStep
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
+from geartrain.attach.guards.library_releases import explain_missing_names, require_names
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.common.errors import StrategyError
@@ -31,6 +32,22 @@ from geartrain.integrations.loop_adapter import (
 
 _SCHEDULE_ARGUMENTS = ("num_train_epochs", "learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps")
 """The `TrainingArguments` that other nodes take from the main node, besides the batch size and `max_steps`."""
+
+_OVERRIDDEN_METHODS = (
+    "get_batch_samples",
+    "get_train_dataloader",
+    "get_total_train_batch_size",
+    "set_initial_training_values",
+    "training_step",
+    "evaluation_loop",
+    "_wrap_model",
+    "_maybe_log_save_evaluate",
+    "_save_checkpoint",
+    "_save_optimizer_and_scheduler",
+    "_load_optimizer_and_scheduler",
+    "_load_best_model",
+)
+"""A release without one of them would never call ours, and so train or save something else."""
 
 
 class GeartrainTrainer(Trainer):
@@ -111,8 +128,10 @@ class GeartrainTrainer(Trainer):
                     "TrainingArguments, or train without geartrain"
                 )
 
+    @explain_missing_names()
     def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **options: Any) -> Any:
         """Run `Trainer.train`. Afterwards all workers have the same model."""
+        require_names("transformers.trainer:Trainer", _OVERRIDDEN_METHODS)
         self._check_features()
         self._checkpoint = None
         if is_helper_node():  # it gets the state from the main node

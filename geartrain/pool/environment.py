@@ -12,11 +12,8 @@ from geartrain.common.errors import StrategyError
 RESUME_VARIABLE = "GEARTRAIN_RESUME"
 """The environment variable that resumes a script: 1, 0, or the path of what to resume."""
 
-COMMAND_VARIABLE = "GEARTRAIN_COMMAND_HASH"
-"""The environment variable that identifies the command of `geartrain run`. It is noted with each checkpoint."""
-
-NEW_EXPERIMENT_VARIABLE = "GEARTRAIN_NEW_EXPERIMENT"
-"""The environment variable that is 1 if that command was first started without `--resume`."""
+RUN_VARIABLE = "GEARTRAIN_RUN"
+"""The internal environment variable that leads a script to the record of its `geartrain run`; see `RecordFile`."""
 
 STRATEGY_VARIABLE = "GEARTRAIN_STRATEGY"
 """The environment variable with the strategy that replaces `auto` in a user's script."""

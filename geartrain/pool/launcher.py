@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import math
 import os
 import shlex
@@ -16,28 +15,21 @@ from dataclasses import replace
 from pathlib import Path
 
 from nats.aio.msg import Msg
-from pydantic import BaseModel
 
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.job_record import JobRecord
-from geartrain.common.output_files import write_private_file
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
 from geartrain.elastic.presence import MachineReport
 from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import PersistentConnection, subject
 from geartrain.network.invite import Invite
-from geartrain.pool.environment import (
-    COMMAND_VARIABLE,
-    NEW_EXPERIMENT_VARIABLE,
-    RESUME_VARIABLE,
-    script_environment,
-)
+from geartrain.pool.environment import RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileSource, KnownHash
 from geartrain.pool.messages import ChunkRequest, JobOffer, Manifest
 from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python, is_python
-from geartrain.pool.selection import FileListing, FileSelection
-from geartrain.pool.server import pool_folder
+from geartrain.pool.run_record import RecordFile, RunRequest
+from geartrain.pool.selection import FileSelection
 from geartrain.pool.speedup import SpeedupMeter
 
 _OFFER_SECONDS = 0.1
@@ -48,57 +40,6 @@ _POLL_SECONDS = 0.05
 _QUIET_SECONDS = 5.0
 _LAST_SAVE_NS = 30 * 10**9  # for which a script may still write after its launcher was killed
 _FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGWINCH", "SIGCONT")
-
-
-class RunRequest(BaseModel):
-    """The arguments of `geartrain run`.
-
-    Attributes:
-        command: What this machine runs. A first word that ends in .py is run with Python.
-        variables: The names of the environment variables to send.
-        num_workers: The processes on this machine. By default, one for each GPU.
-    """
-
-    command: list[str]
-    strategy: str | None = None
-    include: list[str] = []
-    exclude: list[str] = []
-    variables: list[str] = []
-    num_workers: int | None = None
-    min_nodes: int = 1
-
-
-class ProjectState(BaseModel):
-    """What this machine remembers of the runs in the working folder. See `FileSelection` and `FileSource`.
-
-    Attributes:
-        is_new_experiment: Whether the command of `last_run` was first started without `--resume`.
-        open_run: The files from before a run whose outputs have not been noted, as after a power cut. That run was
-            last alive at the modification time of this state's file.
-    """
-
-    last_run: RunRequest | None = None
-    is_new_experiment: bool = False
-    open_run: FileListing | None = None
-    outputs: dict[str, int] = {}
-    hashes: dict[str, KnownHash] = {}
-
-    @classmethod
-    def load(cls) -> ProjectState:
-        """Return the state of the working folder."""
-        try:
-            return cls.model_validate_json(_project_path().read_bytes())
-        except (OSError, ValueError):
-            return cls()
-
-    def save(self) -> None:
-        """Invert `load`."""
-        _project_path().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private_file(_project_path(), self.model_dump_json())
-
-
-def _project_path() -> Path:
-    return pool_folder() / "projects" / f"{hashlib.sha256(os.fsencode(Path.cwd())).hexdigest()[:16]}.json"
 
 
 class Launcher:
@@ -116,15 +57,16 @@ class Launcher:
         self._request = request
         self._node_command = node_command
         self._say = say
-        self._state = ProjectState.load()
-        if self._state.open_run is not None:
-            self._remember_outputs(until_ns=_project_path().stat().st_mtime_ns + _LAST_SAVE_NS)
-        self._selection = self._select_files()
+        self._record_file = RecordFile.of_working_folder(request.command_hash)
+        if self._record_file.read().open_run is not None:
+            self._remember_outputs(until_ns=self._record_file.path.stat().st_mtime_ns + _LAST_SAVE_NS)
+        last_run = self._record_file.read()
+        self._selection = self._select_files(last_run.outputs)
         self._selection.check_size()
         self._source = FileSource()
-        self._manifest = self._create_manifest()
+        self._manifest = self._create_manifest(last_run.hashes)
         content = self._source.add_bytes(self._manifest.encode())
-        self._offer = JobOffer(id=random_id(), project=_project_path().stem, manifest=content)
+        self._offer = JobOffer(id=random_id(), project=self._record_file.path.stem, manifest=content)
 
         self._meter = SpeedupMeter()
         self._record_payload = b""
@@ -143,21 +85,20 @@ class Launcher:
         requests = {subject("*", "request", invite.user): self._handle_request}
         self._file_connection = PersistentConnection(invite, "launcher's files", requests, _PATIENCE_SECONDS)
 
-    def _select_files(self) -> FileSelection:
+    def _select_files(self, outputs: dict[str, int]) -> FileSelection:
         request = self._request
         arguments = list(self._node_command)
         if is_python(arguments[0]):
             arguments[0] = "python"
-        outputs = self._state.outputs
         return FileSelection(Path.cwd(), arguments, include=request.include, exclude=request.exclude, outputs=outputs)
 
-    def _create_manifest(self) -> Manifest:
+    def _create_manifest(self, hashes: dict[str, KnownHash]) -> Manifest:
         for name in self._request.variables:
             if name not in os.environ:
                 raise ConfigurationError("cannot send the variable {!r}, because it is not set; give its name", name)
         return Manifest(
             command=tuple(self._selection.arguments),
-            files=self._source.add_files(self._selection.files, self._state.hashes),
+            files=self._source.add_files(self._selection.files, hashes),
             environment={name: os.environ[name] for name in self._request.variables},
             strategy=self._request.strategy,
         )
@@ -168,12 +109,7 @@ class Launcher:
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         try:
             await self._listen()
-            if self._state.last_run is None or self._state.last_run.command != self._request.command:
-                self._state.is_new_experiment = not resume
-            self._state.last_run = self._request
-            self._state.open_run = self._selection.listing()
-            self._state.hashes = self._source.hashes
-            self._state.save()
+            self._remember_start(resume=resume)
             with tempfile.TemporaryDirectory() as folder:
                 begin = time.monotonic()
                 code = await self._run_script(list(command), Path(folder), resume)
@@ -223,8 +159,7 @@ class Launcher:
         self._invite.write(folder / "invite")  # trackers may record the environment
         environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
         environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
-        environment[COMMAND_VARIABLE] = hashlib.sha256(os.fsencode(shlex.join(self._request.command))).hexdigest()
-        environment[NEW_EXPERIMENT_VARIABLE] = str(int(self._state.is_new_experiment))
+        environment.update(self._record_file.script_variables())
         if resume:
             environment[RESUME_VARIABLE] = "1"
         script = ScriptProcesses(command, environment, self._request.num_workers or default_num_workers(command))
@@ -239,7 +174,7 @@ class Launcher:
                     await self._publish_offer()
                     self._read_record()
                     with suppress(OSError):
-                        os.utime(_project_path())  # see `ProjectState.open_run`
+                        os.utime(self._record_file.path)  # see `LastRunRecord.open_run`
                 await asyncio.sleep(_POLL_SECONDS)
         self._read_record()
         return code
@@ -254,13 +189,22 @@ class Launcher:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._connection.flush(), _CONNECT_SECONDS)
 
+    def _remember_start(self, *, resume: bool) -> None:
+        listing = self._selection.listing()
+        with self._record_file.edit() as record:
+            if record.last_run is None or record.last_run.command != self._request.command:
+                record.is_new_experiment = not resume
+            record.last_run = self._request
+            record.open_run = listing
+            record.hashes = self._source.hashes
+
     def _remember_outputs(self, until_ns: float = math.inf) -> None:
-        assert self._state.open_run is not None, "a run has begun"
-        with suppress(OSError, ConfigurationError):  # the script may have deleted anything
-            self._state.outputs |= self._select_files().outputs_since(self._state.open_run, until_ns)
-            self._state.open_run = None
-            self._state.outputs = {name: time for name, time in self._state.outputs.items() if os.path.exists(name)}
-            self._state.save()
+        # The script may have deleted anything.
+        with suppress(OSError, GeartrainError), self._record_file.edit() as record:
+            if record.open_run is not None:
+                outputs = record.outputs | self._select_files(record.outputs).outputs_since(record.open_run, until_ns)
+                record.outputs = {name: time for name, time in outputs.items() if os.path.exists(name)}
+                record.open_run = None
 
     def _handle_record(self, message: Msg) -> None:
         self._record_payload = message.data or self._record_payload  # a fast job sends too many to parse them all

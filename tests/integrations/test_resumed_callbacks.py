@@ -8,7 +8,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from geartrain.integrations.unchanged_scripts import fit_with_lightning, run_trainer
+from geartrain.integrations.unchanged.lightning import fit_with_lightning
+from geartrain.integrations.unchanged.transformers import run_trainer
 
 pytestmark = pytest.mark.extended
 
@@ -18,7 +19,7 @@ SCORES = [3.0, 1.0, 2.0, 2.5, 2.6, 2.7, 2.8, 2.9]
 @pytest.fixture(autouse=True)
 def own_folders(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("GEARTRAIN_POOL", str(tmp_path))
 
 
 def test_the_trainer_keeps_its_count_of_evaluations_without_an_improvement(monkeypatch):

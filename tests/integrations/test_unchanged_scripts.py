@@ -20,7 +20,7 @@ from tests.trainer.loops import run
 
 
 def run_python(folder, *arguments, path=None, cwd=None, **variables):
-    environment = {**os.environ, "PYTHONPATH": path or python_path(), "XDG_CACHE_HOME": str(folder), **variables}
+    environment = {**os.environ, "PYTHONPATH": path or python_path(), "GEARTRAIN_POOL": str(folder), **variables}
     environment |= script_environment(environment, end_file=folder / "ended", strategy=None)
     command = [sys.executable, *map(str, arguments)]
     return subprocess.run(command, env=environment, cwd=cwd or folder, capture_output=True, text=True, timeout=300)

@@ -13,7 +13,7 @@ SCRIPT = """
 import os, pathlib, sys
 if os.path.exists("broken"):
     sys.exit(1)
-from geartrain.integrations.last_run import script_training
+from geartrain.integrations.unchanged.trainings import script_training
 with script_training(is_first_process=True) as training:
     found = training.find_checkpoint(lambda: None)
     print("continues from", found and os.path.basename(found), flush=True)

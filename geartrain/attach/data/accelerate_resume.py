@@ -11,7 +11,9 @@ def redirect_skipping() -> None:
     """From now on, a loader that has a method `skip_first_batches` skips by itself."""
     from accelerate import Accelerator
 
-    original = Accelerator.skip_first_batches
+    original = getattr(Accelerator, "skip_first_batches", None)
+    if original is None:
+        return
 
     @functools.wraps(original)
     def skip_first_batches(accelerator: Any, dataloader: Any, num_batches: int = 0) -> Any:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from geartrain.attach.guards.library_releases import require_attributes, require_names
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import tree_map
 from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
@@ -58,6 +59,10 @@ class BatchSource:
     def __init__(self, loader: Any, batches_per_step: int) -> None:
         self.batches_per_step = batches_per_step
         self.exhausts_sampler = True
+        if type(loader).__module__.startswith("accelerate."):
+            require_attributes(loader, ["base_dataloader", "begin", "end"])
+            require_names("accelerate.data_loader", ["BatchSamplerShard", "IterableDatasetShard"])
+            require_names("accelerate.utils", ["send_to_device"])
         self.prepared = loader if hasattr(loader, "base_dataloader") else None
         self.loader = getattr(loader, "base_dataloader", loader)
         if not isinstance(self.loader, DataLoader) or self.loader.batch_sampler is None:

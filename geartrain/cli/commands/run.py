@@ -19,7 +19,7 @@ from geartrain.common.terminal_text import escape_control_characters, wrap_text
 
 if TYPE_CHECKING:
     from geartrain.network.invite import Invite
-    from geartrain.pool.launcher import RunRequest
+    from geartrain.pool.run_record import RunRequest
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -70,7 +70,7 @@ def run(
 
     Give the options of `run` before SCRIPT.
     """
-    from geartrain.pool.launcher import ProjectState, RunRequest
+    from geartrain.pool.run_record import RecordFile, RunRequest
 
     given = {
         "command": command or None,
@@ -86,7 +86,7 @@ def run(
         request = RunRequest(**options)
     elif not resume:
         raise ConfigurationError("run needs a script, as in `geartrain run train.py`")
-    elif (last_run := ProjectState.load().last_run) is None:
+    elif (last_run := RecordFile.of_working_folder().read().last_run) is None:
         raise ConfigurationError("nothing has run in this folder yet; use `geartrain run --resume SCRIPT`")
     else:
         request = last_run.model_copy(update=options)
@@ -96,7 +96,7 @@ def run(
 
 def train_on_pool(arguments: list[str]) -> int:
     """Run `geartrain train` with these arguments on the pool, and return its exit code."""
-    from geartrain.pool.launcher import RunRequest
+    from geartrain.pool.run_record import RunRequest
 
     own = [argument for argument in _without_flags(arguments, ("--config",)) if argument != "--pool"]
     return _launch(RunRequest(command=[*_TRAIN, *own]), resume=False)  # the file's options are among the arguments
@@ -106,8 +106,10 @@ def _launch(request: RunRequest, *, resume: bool) -> int:
     import asyncio
 
     from geartrain.pool.launcher import Launcher
+    from geartrain.pool.run_record import RecordFile
 
     _check_command(request.command)
+    RecordFile.of_working_folder().read()  # if it is unreadable, fail before a server is started
     command = request.command
     node_command = request.command
     if command[:2] == _TRAIN:

@@ -1,7 +1,8 @@
 """Python imports this file at its start under `geartrain run`, in the script and in every interpreter that it starts.
 
-When a training library is imported, a few of its methods are redirected to `geartrain.integrations.unchanged_scripts`.
+When a training library is imported, a few of its methods are redirected to `geartrain.integrations.unchanged`.
 Nothing else is imported before one of them is called. The interpreter may be an old one, without geartrain.
+An import never fails here: if a release lacks one of the methods, the other handlers refuse to train with it.
 """
 
 from __future__ import annotations
@@ -14,11 +15,15 @@ TYPE_CHECKING = False  # importing `typing` takes longer than the rest of Python
 if TYPE_CHECKING:
     from typing import Any
 
-_HANDLERS = "geartrain.integrations.unchanged_scripts"
+_HANDLERS = "geartrain.integrations.unchanged"
 
-_LIGHTNING_METHODS = {"fit": "fit_with_lightning", "save_checkpoint": "save_with_lightning"}
+_LIGHTNING_METHODS = {"fit": "lightning.fit_with_lightning", "save_checkpoint": "lightning.save_with_lightning"}
 _TRAINER_METHODS = {
-    "transformers.trainer": {"__init__": "create_trainer", "train": "run_trainer", "_save_checkpoint": "save_trainer"},
+    "transformers.trainer": {
+        "__init__": "transformers.create_trainer",
+        "train": "transformers.run_trainer",
+        "_save_checkpoint": "transformers.save_trainer",
+    },
     "lightning.pytorch.trainer.trainer": _LIGHTNING_METHODS,
     "pytorch_lightning.trainer.trainer": _LIGHTNING_METHODS,
 }
@@ -27,9 +32,10 @@ _TRAINER_METHODS = {
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
 
 
-def _handler(name: str) -> Any:
+def _handler(path: str) -> Any:
+    module_name, _, name = f"{_HANDLERS}.{path}".rpartition(".")
     try:
-        module = sys.modules.get(_HANDLERS) or importlib.import_module(_HANDLERS)
+        module = sys.modules.get(module_name) or importlib.import_module(module_name)
     except (ImportError, SyntaxError) as error:
         raise SystemExit(
             f"geartrain: the script's Python, {sys.executable}, cannot import geartrain ({error}).\n"
@@ -53,10 +59,12 @@ def _redirect(owner: type, method: str, handler: str) -> None:
 
 def _patch(module: Any) -> None:
     if module.__name__ == _OPTIMIZER_MODULE:
-        module.register_optimizer_step_pre_hook(lambda *_: _handler("check_optimizer_step")())
+        module.register_optimizer_step_pre_hook(lambda *_: _handler("plain_loops.check_optimizer_step")())
         return
+    trainer = getattr(module, "Trainer", None)
     for method, handler in _TRAINER_METHODS[module.__name__].items():
-        _redirect(module.Trainer, method, handler)
+        if isinstance(trainer, type) and hasattr(trainer, method):
+            _redirect(trainer, method, handler)
 
 
 class _PatchingFinder:
@@ -68,8 +76,8 @@ class _PatchingFinder:
         finders: list[Any] = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
         specs = (finder.find_spec(name, path, target) for finder in finders[finders.index(self) + 1 :])
         spec = next(filter(None, specs), None)
-        if spec is None:
-            return None
+        if spec is None or spec.loader is None:  # a folder without an `__init__.py` has none
+            return spec
         execute = spec.loader.exec_module
 
         def execute_and_patch(module: Any) -> None:

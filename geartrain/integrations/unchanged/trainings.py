@@ -1,12 +1,8 @@
-"""Remembers the checkpoints of the last `geartrain run` in a folder, so that it can be resumed.
-
-An output folder does not tell them: it may also hold later steps of an earlier experiment, or change with every start.
-"""
+"""Counts the trainings of a script, notes their checkpoints in the record of its run, and finds them again."""
 
 from __future__ import annotations
 
-import hashlib
-import json
+import inspect
 import logging
 import os
 import sys
@@ -14,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from geartrain.attach.pool_script import (
     begin_training,
@@ -23,10 +20,13 @@ from geartrain.attach.pool_script import (
     num_finished_trainings,
 )
 from geartrain.common.errors import GeartrainError
-from geartrain.common.output_files import write_files_atomically
-from geartrain.pool.environment import COMMAND_VARIABLE, NEW_EXPERIMENT_VARIABLE, resume_setting
+from geartrain.pool.environment import resume_setting
+from geartrain.pool.run_record import NotedTraining, RecordFile
 
 logger = logging.getLogger(__name__)
+
+_TRAINING_ATTRIBUTE = "_geartrain_training"
+"""Holds a trainer's `Training` while that lasts. Lightning pickles it for the processes that it spawns."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,12 +35,11 @@ class Training:
 
     Attributes:
         number: How many trainings the run has finished before it.
-        record: A JSON file that lists the script, the last checkpoint and the command's hash for each of the trainings.
-        is_writer: Whether this process updates that file.
+        is_writer: Whether this process updates the record.
     """
 
     number: int
-    record: Path
+    record_file: RecordFile
     is_writer: bool
 
     def find_checkpoint(self, find_in_output_folder: Callable[[], str | None]) -> str | None:
@@ -62,16 +61,16 @@ class Training:
         return checkpoint
 
     def _last_checkpoint(self, find_in_output_folder: Callable[[], str | None]) -> str | None:
-        entries = self._read()
-        if self.number >= len(entries) or entries[self.number][0] != _script_name():
+        record = self.record_file.read()
+        trainings = record.read_trainings()
+        if self.number >= len(trainings) or trainings[self.number].script != _script_name():
             # Without a record, the script may have run without geartrain. A later training must not take the first's.
             return find_in_output_folder() if self.number == 0 else None
-        _, checkpoint, command = entries[self.number]
-        is_from_other_command = command is not None and command != os.environ.get(COMMAND_VARIABLE)
-        if is_from_other_command and os.environ.get(NEW_EXPERIMENT_VARIABLE) == "1":
+        noted = trainings[self.number]
+        if noted.command_hash not in (None, self.record_file.command_hash) and record.is_new_experiment:
             return None  # the run has stopped before it trained, so the record is still that of an earlier experiment
-        if checkpoint is None or os.path.exists(checkpoint):
-            return checkpoint
+        if noted.checkpoint is None or os.path.exists(noted.checkpoint):
+            return noted.checkpoint
         return find_in_output_folder()  # the library has kept only the best one
 
     def note_checkpoint(self, path: Path) -> None:
@@ -79,22 +78,24 @@ class Training:
         if path.exists():  # and is not in a bucket
             self._write(str(path.absolute()))
 
-    def _read(self) -> list[list[str | None]]:
-        try:
-            return [[script, path, command] for script, path, command in json.loads(self.record.read_text())]
-        except (OSError, ValueError):
-            return []
+    def call(self, method: Callable[..., Any], arguments: inspect.BoundArguments) -> Any:
+        """Call a trainer's method that trains, during which `note_checkpoint` finds this training."""
+        trainer = arguments.args[0]
+        setattr(trainer, _TRAINING_ATTRIBUTE, self)
+        result = method(*arguments.args, **arguments.kwargs)
+        delattr(trainer, _TRAINING_ATTRIBUTE)  # not after an error, when `GeartrainTrainer` still saves
+        return result
 
     def _write(self, checkpoint: str | None) -> None:
         """The checkpoints of later trainings no longer belong to this run."""
         if not self.is_writer:
             return
-        earlier = self._read() + [[None, None, None]] * self.number
-        entries = [*earlier[: self.number], [_script_name(), checkpoint, os.environ.get(COMMAND_VARIABLE)]]
+        noted = NotedTraining(script=_script_name(), checkpoint=checkpoint, command_hash=self.record_file.command_hash)
         try:
-            self.record.parent.mkdir(parents=True, exist_ok=True)
-            write_files_atomically({self.record: json.dumps(entries).encode()})
-        except (OSError, GeartrainError) as error:
+            with self.record_file.edit() as record:
+                earlier = record.read_trainings() + [NotedTraining()] * self.number if self.number else []
+                record.trainings = [*earlier[: self.number], noted]
+        except GeartrainError as error:
             logger.warning("The run's last checkpoint was not noted, so resuming may not find it: %s", error)
 
 
@@ -102,16 +103,21 @@ class Training:
 def script_training(*, is_first_process: bool) -> Iterator[Training]:
     """Count the block as one of the run's trainings."""
     is_job = has_open_job()
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    name = hashlib.sha256(os.fsencode(Path.cwd())).hexdigest()[:32]
     begin_training(is_first_process=is_first_process)
     yield Training(
         number=num_finished_trainings(),
-        record=cache / "geartrain" / "last-runs" / f"{name}.json",
+        record_file=RecordFile.of_script(),
         is_writer=is_first_process and not is_started_by_join(),
     )
     if not is_job:  # a job counts itself, once it has ended
         count_training(is_first_process=is_first_process)
+
+
+def note_checkpoint(trainer: Any, path: Path) -> None:
+    """Note a checkpoint that `trainer` has written, if it is training."""
+    training = getattr(trainer, _TRAINING_ATTRIBUTE, None)
+    if training is not None:
+        training.note_checkpoint(path)
 
 
 def _script_name() -> str:

@@ -1,0 +1,82 @@
+"""The handlers of the Hugging Face `Trainer`."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from geartrain.attach.guards.library_releases import UnsupportedReleaseError, explain_missing_names, require_names
+from geartrain.attach.pool_script import has_open_job
+from geartrain.integrations.unchanged.trainings import note_checkpoint, script_training
+
+
+def _import_integration() -> Any:
+    """Return `GeartrainTrainer`. Raises `UnsupportedReleaseError`."""
+    require_names("transformers.trainer:Trainer", ["_save_checkpoint", "_get_output_dir"])
+    with explain_missing_names():
+        from geartrain.integrations.transformers import GeartrainTrainer
+    return GeartrainTrainer
+
+
+def create_trainer(init: Callable[..., None], trainer: Any, *args: Any, **options: Any) -> None:
+    """Handle `Trainer.__init__`, which every subclass calls."""
+    integration = None
+    if has_open_job():
+        with suppress(UnsupportedReleaseError):  # it may only evaluate; `run_trainer` refuses to train
+            integration = _import_integration()
+    if integration is not None and not isinstance(trainer, integration):
+        own = type(trainer)
+        # It keeps its name, which appears in model cards.
+        trainer.__class__ = type(own.__name__, (integration, own), {"__module__": own.__module__})
+        trainer.set_up_strategy()
+    init(trainer, *args, **options)
+
+
+@explain_missing_names()
+def run_trainer(train: Callable[..., Any], trainer: Any, *args: Any, **options: Any) -> Any:
+    """Handle `Trainer.train`."""
+    _import_integration()
+    from transformers.trainer_utils import get_last_checkpoint
+
+    call = inspect.signature(train).bind(trainer, *args, **options)
+    with script_training(is_first_process=trainer.args.local_process_index == 0) as training:
+        folder = trainer.args.output_dir
+        checkpoint = training.find_checkpoint(lambda: get_last_checkpoint(folder) if os.path.isdir(folder) else None)
+        if checkpoint is not None:
+            call.arguments["resume_from_checkpoint"] = checkpoint
+            _restore_callbacks(trainer.callback_handler.callbacks, Path(checkpoint))
+        return training.call(train, call)
+
+
+def _restore_callbacks(callbacks: list[Any], checkpoint: Path) -> None:
+    """Give the callbacks their saved attributes, such as the count of evaluations without an improvement.
+
+    The Trainer's `restore_callback_states_from_checkpoint` would also restore the request to stop of an interrupted
+    run, and replace the script's callbacks by new ones with the old arguments.
+    """
+    from transformers.trainer import TRAINER_STATE_NAME
+
+    path = checkpoint / TRAINER_STATE_NAME
+    if not path.is_file():
+        return
+    saved = json.loads(path.read_text()).get("stateful_callbacks") or {}
+    for name, states in saved.items():
+        if not isinstance(states, list):
+            states = [states]
+        owners = [callback for callback in callbacks if type(callback).__name__ == name]
+        # For several callbacks of one class, each checkpoint appends to the list.
+        for callback, state in zip(reversed(owners), reversed(states), strict=False):
+            for attribute, value in state.get("attributes", {}).items():
+                setattr(callback, attribute, value)
+
+
+def save_trainer(save: Callable[..., None], trainer: Any, *args: Any, **options: Any) -> None:
+    """Handle `Trainer._save_checkpoint`."""
+    save(trainer, *args, **options)
+    trial = inspect.signature(save).bind(trainer, *args, **options).arguments.get("trial")
+    note_checkpoint(trainer, Path(trainer._get_output_dir(trial), f"checkpoint-{trainer.state.global_step}"))
