@@ -97,6 +97,7 @@ nav:
       - reference/clusters.md
       - reference/architectures.md
       - reference/errors.md
+      - reference/stored-formats.md
       - reference/security.md
       - reference/glossary.md
 
