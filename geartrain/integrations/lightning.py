@@ -22,10 +22,10 @@ from torch.utils.data import DistributedSampler
 
 from geartrain.attach.data.sharded_loader import LoadedStep
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
-from geartrain.attach.guards.library_releases import explain_missing_names, require_attributes
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.common.errors import StrategyError
+from geartrain.common.library_releases import explain_missing_names, require_attributes
 from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps

@@ -16,10 +16,10 @@ from transformers import Trainer, TrainerCallback
 
 from geartrain.attach.data.sharded_loader import LoadedStep
 from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
-from geartrain.attach.guards.library_releases import explain_missing_names, require_names
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.common.errors import StrategyError
+from geartrain.common.library_releases import explain_missing_names, require_names
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps

@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.attach.guards.library_releases import UnsupportedReleaseError, explain_missing_names
+from geartrain.common.library_releases import UnsupportedReleaseError, explain_missing_names
 from geartrain.integrations.unchanged.lightning import fit_with_lightning
 from geartrain.integrations.unchanged.transformers import run_trainer
 from tests.integrations.test_unchanged_scripts import run_python

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from geartrain.attach.guards.library_releases import require_attributes, require_names
 from geartrain.common.errors import StrategyError
+from geartrain.common.library_releases import require_attributes, require_names
 from geartrain.common.torch_compat import tree_map
 from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.task.rng import fork_rng

@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from geartrain.attach.guards.library_releases import explain_missing_names
 from geartrain.attach.pool_script import has_open_job
 from geartrain.common.errors import StrategyError
+from geartrain.common.library_releases import explain_missing_names
 from geartrain.integrations.unchanged.trainings import note_checkpoint, script_training
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import traceback
 from pathlib import Path
 
-from geartrain.attach.guards.library_releases import require_names
 from geartrain.attach.pool_script import has_open_job
+from geartrain.common.library_releases import require_names
 
 _PACKAGE_FOLDER = Path(__file__).parents[2]
 

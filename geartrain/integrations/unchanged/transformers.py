@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from geartrain.attach.guards.library_releases import UnsupportedReleaseError, explain_missing_names, require_names
 from geartrain.attach.pool_script import has_open_job
+from geartrain.common.library_releases import UnsupportedReleaseError, explain_missing_names, require_names
 from geartrain.integrations.unchanged.trainings import note_checkpoint, script_training
 
 

@@ -18,7 +18,7 @@ from geartrain import __version__
 from geartrain.common.errors import ConfigurationError
 
 _LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
-_PACKAGE_FOLDER = Path(__file__).parents[2]
+_PACKAGE_FOLDER = Path(__file__).parents[1]
 
 
 class UnsupportedReleaseError(ConfigurationError):
