@@ -7,6 +7,9 @@ own kind of data, a worker keeps moving in one direction, and each exchange take
 
 Here a and b are the sums of the worker's own steps in two intervals, and P removes the directions in which its weights
 have really moved. A gap between the intervals keeps the optimizer's momentum from correlating them.
+
+Simpler measures fail: the jump of the loss at a merge vanishes with streamed fragments, and the distance between
+replicas can be lower for a ruined model than for a healthy one.
 """
 
 from __future__ import annotations
