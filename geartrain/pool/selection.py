@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,6 +14,7 @@ from pathlib import Path
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_size
 from geartrain.network.invite import INVITE_PREFIX
+from geartrain.pool.gitignore import GitIgnore
 from geartrain.pool.messages import check_relative_path
 
 MAX_BYTES = 500_000_000
@@ -86,9 +85,7 @@ class FileSelection:
         self._exclude = [os.path.normpath(pattern) for pattern in exclude]
         self._outputs = outputs or {}
         self._outside: dict[Path, str] = {}
-        self._tracked = _list_git_files(folder)
-        self._tracked |= {parent.as_posix() for name in self._tracked for parent in Path(name).parents}
-        self._ignored = _list_git_files(folder, "--others", "--ignored", "--exclude-standard", "--directory")
+        self._git = GitIgnore(folder)
 
         for text in include:
             self._add_included(text)
@@ -130,7 +127,7 @@ class FileSelection:
             # The user may have edited a small file meanwhile.
             is_rewritten = status.st_mtime_ns > earlier.time_ns and status.st_size > _MAX_EDITED_BYTES
             is_written = name not in earlier.names or is_rewritten
-            if is_written and name not in self._tracked and not name.endswith(_SOURCE_SUFFIXES):
+            if is_written and name not in self._git.tracked and not name.endswith(_SOURCE_SUFFIXES):
                 outputs[name] = status.st_mtime_ns
         return outputs
 
@@ -184,7 +181,7 @@ class FileSelection:
 
     def _add_folder(self, folder: Path, prefix: str, *, is_named: bool) -> None:
         def is_skipped(name: str, path: Path) -> bool:
-            if self._is_excluded(name) or (name in self._ignored and not is_named):
+            if self._is_excluded(name) or (not is_named and self._git.ignores(name)):
                 return True
             if path.is_symlink() and not is_named and not path.resolve().is_relative_to(self._folder.resolve()):
                 return True
@@ -215,13 +212,13 @@ class FileSelection:
         )
 
     def _is_environment(self, name: str, path: Path) -> bool:
-        is_hidden = path.name.startswith(".") and name not in self._tracked and path.name != ".python-version"
+        is_hidden = path.name.startswith(".") and name not in self._git.tracked and path.name != ".python-version"
         return is_hidden or _has_any(path, _ENVIRONMENT_MARKERS)
 
     def _is_generated(self, name: str, path: Path) -> bool:
         if self._is_environment(name, path):
             return True
-        if name in self._tracked:
+        if name in self._git.tracked:
             return False
         if name in self._outputs and os.path.exists(path) and path.stat().st_mtime_ns == self._outputs[name]:
             return True
@@ -258,24 +255,3 @@ def _is_secret(path: Path) -> bool:
     if path.stat().st_size > _MAX_SECRET_BYTES:
         return not os.access(path, os.R_OK)
     return _SECRET_CONTENT.search(path.read_bytes()) is not None
-
-
-def _list_git_files(folder: Path, *options: str) -> set[str]:
-    """Return what `git ls-files` lists. A folder outside any repository may still have a .gitignore."""
-
-    def run_git(*arguments: str) -> str:
-        done = subprocess.run(
-            ["git", *arguments], cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, check=True
-        )
-        return os.fsdecode(done.stdout)
-
-    try:
-        try:
-            output = run_git("ls-files", "-z", *options)
-        except subprocess.CalledProcessError:
-            with tempfile.TemporaryDirectory() as repository:
-                run_git("init", "--quiet", "--bare", repository)
-                output = run_git(f"--git-dir={repository}", "--work-tree=.", "ls-files", "-z", *options)
-    except (OSError, subprocess.CalledProcessError):
-        return set()
-    return {name.rstrip("/") for name in output.split("\0") if name}

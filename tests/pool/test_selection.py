@@ -31,8 +31,7 @@ def select(folder, *arguments, **options):
     return set(FileSelection(folder, ["train.py", *arguments], **options).files) - {"train.py"}
 
 
-@needs_git
-@pytest.mark.parametrize("is_repository", [True, False])
+@pytest.mark.parametrize("is_repository", [pytest.param(True, marks=needs_git), False])
 def test_ignored_files_are_sent_only_if_named(project, is_repository):
     create(project, "lib/model.py", "lib/debug.log", "data/a.txt", "data/b.txt", "book.log")
     create(project, ".gitignore", text="data/\n*.log\n")
