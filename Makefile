@@ -12,6 +12,8 @@ INSTALL := -m pip install -qq --no-compile -c constraints.txt
 REQUIREMENTS := pyproject.toml constraints.txt
 COPY_SERVER := import shutil; from geartrain.pool import nats_program; \
   shutil.copy(nats_program.install_nats_server(), "$(BIN)")
+# With its own folder for the package lists, apt needs no root. It checks their signatures as always.
+APT := apt-get -qq -o Dir::State::Lists="$$PWD/lists" -o Dir::Cache="$$PWD" -o Acquire::Retries=0 -o Acquire::http::Timeout=10
 
 # Tests start hundreds of processes, each of which would otherwise compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -63,14 +65,22 @@ help:
 	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	@$(BIN)/python $(INSTALL) -e . '$(TORCH)'
 	@$(BIN)/python -c "import torch._dynamo"
-	@# The demo's server. If this fails, the demo tries again and says why; `make test` does not need it.
-	@XDG_CACHE_HOME="$$PWD/.venv/cache" $(BIN)/python -c '$(COPY_SERVER)' 2>/dev/null || true
 	@touch $@
+
+# The installed program, or the official release, or else Debian's package. One unreachable source fails apt's update,
+# although the others may have the package.
+$(BIN)/nats-server: | .venv/.base
+	@XDG_CACHE_HOME="$$PWD/.venv/cache" $(BIN)/python -c '$(COPY_SERVER)' 2>/dev/null || { \
+	  folder=$$(mktemp -d); trap 'rm -rf "$$folder"' EXIT; mkdir -p "$$folder/lists/partial"; \
+	  (cd "$$folder"; $(APT) update || true; $(APT) download nats-server && dpkg -x ./*.deb root) >"$$folder/log" 2>&1 \
+	  && cp "$$folder"/root/usr/*bin/nats-server $@ \
+	  || { tail -n 3 "$$folder/log"; echo "cannot download nats-server; install it with apt, brew or conda"; exit 1; }; }
 
 .venv/.dev: .venv/.base
 	@echo "installing the test tools, Transformers and Lightning"
 	@$(BIN)/python $(INSTALL) 'pip>=25.1'  # for dependency groups
 	@$(BIN)/python $(INSTALL) --group dev -e '.[graphs,lightning,linear,pandas,transformers]' '$(TORCH)'
+	@$(MAKE) -s $(BIN)/nats-server || echo "the tests that need nats-server will be skipped"
 	@touch $@
 
 .venv/.all: .venv/.dev
@@ -167,7 +177,7 @@ papers: .venv/.dev
 leaderboard: .venv/.dev
 	$(BIN)/python -m tests.leaderboard_records $(NAMES)
 
-demo: .venv/.base
+demo: .venv/.base $(BIN)/nats-server
 	@$(BIN)/python -m benchmarks.demo
 
 # PyTorch and the packages that it pins are left out, so that TORCH can select any supported release.

@@ -9,11 +9,12 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.output_files import wrap_write_errors
+from geartrain.common.user_folders import cache_folder
 
 logger = logging.getLogger(__name__)
 
@@ -32,17 +33,12 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _OLDEST_VERSION = (2, 9)  # the oldest that we test
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")  # Debian installs it there, outside an ordinary user's PATH
 _SILENCE_SECONDS = 10
-_APT_SECONDS = 120
 
 _INSTALL_ADVICE = """\
   only this machine needs it; install it with one of
       sudo apt install nats-server
       brew install nats-server
       conda install -c conda-forge nats-server"""
-
-
-class _DownloadError(Exception):
-    """Raised if a source cannot be reached, or has nothing for this machine."""
 
 
 def find_nats_server() -> str:
@@ -62,74 +58,56 @@ def find_nats_server() -> str:
 
 
 def install_nats_server() -> str:
-    """Return the path of `nats-server`. If there is none, download the official release, or else the system's package.
-
-    Neither needs root.
+    """Return the path of `nats-server`. If there is none, download the official release, which needs no root.
 
     Raises:
-        ConfigurationError: If both downloads fail, or the release has another checksum than the pinned one.
+        ConfigurationError: If the download fails, or has another checksum than the pinned one.
     """
     try:
         return find_nats_server()
     except ConfigurationError as error:
-        problems = [str(error).partition("\n")[0]]
+        problem = str(error).partition("\n")[0]
     folder = _download_folder()
-    logger.warning("Downloading nats-server to %s. This happens only once.", folder)
-    folder.mkdir(parents=True, exist_ok=True)
-    for download in (_download_release, _download_debian_package):
-        with tempfile.TemporaryDirectory(dir=folder) as temporary:
-            try:
-                program = download(Path(temporary))
-            except _DownloadError as error:
-                problems.append(str(error))
-                continue
-            program.chmod(0o755)
-            program.replace(folder / "nats-server")
-            return find_nats_server()
-    raise ConfigurationError("{}\n{}", "\n  ".join(problems), _INSTALL_ADVICE)
+    with wrap_write_errors(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+    # The program appears at once and whole, even if two commands download it, or one is interrupted.
+    with tempfile.TemporaryDirectory(dir=folder) as temporary:
+        program = _download_release(temporary, problem)
+        program.chmod(0o755)
+        program.replace(folder / "nats-server")
+    return find_nats_server()
 
 
 def _download_folder() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "geartrain", f"nats-{_VERSION}")
+    return cache_folder() / f"nats-{_VERSION}"
 
 
-def _download_release(folder: Path) -> Path:
+def _download_release(folder: str, problem: str) -> Path:
+    """Return the unpacked program. Errors begin with `problem`, the reason for the download."""
     import pooch
 
     machine = platform.machine()
     system = f"{sys.platform}-{_ARCHITECTURES.get(machine, machine)}"
-    if system not in _SHA256:
-        raise _DownloadError(f"geartrain knows no release for {system}")
     name = f"nats-server-v{_VERSION}-{system}"
     url = f"{_RELEASE_URL}/{name}.tar.gz"
-    archive_path = folder / "release.tar.gz"
+    if system not in _SHA256:
+        raise ConfigurationError("{}\n  geartrain knows no release for {}\n{}", problem, system, _INSTALL_ADVICE)
+    logger.warning("Downloading nats-server to %s. This happens only once.", _download_folder())
+    pooch.get_logger().setLevel(logging.WARNING)
     try:
-        pooch.HTTPDownloader(timeout=_SILENCE_SECONDS)(url, str(archive_path), None)
+        (program,) = pooch.retrieve(
+            url,
+            _SHA256[system],
+            path=folder,
+            processor=pooch.Untar([f"{name}/nats-server"]),
+            downloader=pooch.HTTPDownloader(timeout=_SILENCE_SECONDS),
+        )
     except OSError as error:  # this includes all errors of `requests`
-        raise _DownloadError(f"cannot download {url}: {type(error).__name__}") from error
-    if pooch.file_hash(str(archive_path)) != _SHA256[system]:
+        raise ConfigurationError(
+            "{}\n  cannot download {}: {}\n{}", problem, url, error.strerror or type(error).__name__, _INSTALL_ADVICE
+        ) from error
+    except ValueError as error:
         raise ConfigurationError(
             "{} has another checksum than the pinned one, and was deleted\n{}", url, _INSTALL_ADVICE
-        )
-    program = folder / "nats-server"
-    with tarfile.open(archive_path) as archive:
-        content = archive.extractfile(f"{name}/nats-server")
-        assert content is not None, "the archive has the pinned checksum"
-        program.write_bytes(content.read())
-    return program
-
-
-def _download_debian_package(folder: Path) -> Path:
-    """With its own folder for the package lists, apt needs no root. It checks their signatures as always."""
-    (folder / "lists" / "partial").mkdir(parents=True)
-    apt = ["apt-get", "-qq", "-o", f"Dir::State::Lists={folder / 'lists'}", "-o", f"Dir::Cache={folder}"]
-    apt += ["-o", "Acquire::Retries=0", "-o", f"Acquire::http::Timeout={_SILENCE_SECONDS}"]
-    try:
-        # One unreachable source fails the update, although the others may have the package.
-        subprocess.run([*apt, "update"], capture_output=True, timeout=_APT_SECONDS, check=False)
-        command = [*apt, "download", "nats-server"]
-        subprocess.run(command, cwd=folder, capture_output=True, timeout=_APT_SECONDS, check=True)
-        subprocess.run(["dpkg", "-x", *folder.glob("*.deb"), folder / "root"], capture_output=True, check=True)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise _DownloadError("cannot download it with apt-get") from error
-    return next(folder.glob("root/usr/*bin/nats-server"))
+        ) from error
+    return Path(program)
