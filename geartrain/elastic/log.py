@@ -14,6 +14,7 @@ from geartrain.elastic.protocol import RoundProtocol
 logger = logging.getLogger(__name__)
 
 _REPEAT_SECONDS = 600.0  # a slow link may cause the same wait in every round
+_OPEN_STEPS = 2  # with look-ahead, a lost node has a share in the step in flight and in the next
 
 
 class JobLog:
@@ -25,7 +26,7 @@ class JobLog:
         self._main_id: str | None = None
         self._last_event = 0
         self._members: list[str] = []
-        self._has_lost_node = False  # since dropped samples were last logged
+        self._loss_step: int | None = None  # of the last loss of a node, until its samples are logged
         self._dropped_samples = 0
         self._notice_times: dict[str, float] = {}
 
@@ -51,11 +52,16 @@ class JobLog:
             if event.number > self._last_event and event.kind != "joined" and not is_own_exit:
                 logger.warning("Node %s", event)
                 if event.kind not in ("refused", "postponed"):
-                    self._has_lost_node = True
+                    self._loss_step = event.step
             self._last_event = max(self._last_event, event.number)
-        # Only the commit after the event counts the samples.
-        if self._has_lost_node and record.dropped_samples > self._dropped_samples and record.main_id == own_id:
-            self._has_lost_node = False
+        if record.main_id == own_id:
+            self._log_dropped_samples(record)
+
+    def _log_dropped_samples(self, record: JobRecord) -> None:
+        if self._loss_step is None or record.dropped_samples <= self._dropped_samples:
+            return
+        if record.step >= self._loss_step + _OPEN_STEPS or record.has_ended:  # only a commit counts its step's samples
+            self._loss_step = None
             self._dropped_samples = record.dropped_samples
             count = expand_plural_markers(f"{record.dropped_samples} sample(s)")
             logger.warning("The job has dropped %s so far, which their nodes did not deliver", count)

@@ -154,6 +154,6 @@ def test_the_main_node_logs_once_what_was_dropped_with_a_lost_node(caplog):
     protocol = MagicMock(node=PC, notice=None)
     log = JobLog(protocol)
     for dropped in (0, 16, 16):
-        protocol.latest = RECORD.replace(dropped_samples=dropped)
+        protocol.latest = RECORD.replace(step=RECORD.step + 2, dropped_samples=dropped)
         log.update()
     assert [record.args for record in caplog.records] == [RECORD.events, ("16 samples",)]
