@@ -17,6 +17,7 @@ from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.faults.plan import CHECKPOINT_EVERY, TARGETS, Fault, Outcome, random_faults
 
 TIMEOUT = 10.0  # seconds; a busy machine must not look like a frozen one
+FREEZE_SECONDS = 8.0  # longer than the silence after which a node of an elastic job counts as lost
 OUTCOMES_FILE = "outcomes.jsonl"
 
 
@@ -84,15 +85,15 @@ def summarize(outcomes: Sequence[Outcome]) -> Outputs:
                 kind,
                 len(group),
                 len(relaunched),
-                _median_and_maximum([outcome.steps_lost for outcome in group], digits=0),
-                _median_and_maximum([outcome.seconds_to_end for outcome in group], digits=1),
-                _median_and_maximum([outcome.seconds_to_recover for outcome in group], digits=1),
+                median_and_maximum([outcome.steps_lost for outcome in group], digits=0),
+                median_and_maximum([outcome.seconds_to_end for outcome in group]),
+                median_and_maximum([outcome.seconds_to_recover for outcome in group]),
             )
     for outcome in failed:
         yield f"**Failed:** `{outcome.strategy}`, {outcome.fault}: {'; '.join(outcome.problems)}."
 
 
-def _median_and_maximum(values: Sequence[float], digits: int) -> str:
+def median_and_maximum(values: Sequence[float], digits: int = 1) -> str:
     if not values:
         return ""
     return f"{statistics.median(values):.{digits}f}, {max(values):.{digits}f}"

@@ -14,7 +14,6 @@ import os
 import random
 import shutil
 import signal
-import statistics
 import sys
 import time
 from collections.abc import Sequence
@@ -24,6 +23,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.common.results import ROOT, Header, Outputs
+from benchmarks.faults.chaos import FREEZE_SECONDS, median_and_maximum
 from benchmarks.faults.elastic_job import FORK, MAIN, ElasticJob, preload, run_isolated
 from benchmarks.faults.elastic_reference import LARGE_WIDTH, Method
 
@@ -55,7 +55,6 @@ DEFAULT_FAULTS = 150
 
 _NODES = "abc"
 _SPARE = "d"
-_FREEZE_SECONDS = 8.0  # longer than the silence after which a node counts as lost
 
 
 @dataclass(frozen=True)
@@ -177,7 +176,7 @@ def _strike(job: ElasticJob, fault: Fault, nodes: str) -> None:
         job.signal(victims, signal.SIGSTOP)
     elif fault.kind == "freeze of the main node":
         job.signal(victims, signal.SIGSTOP)
-        time.sleep(_FREEZE_SECONDS)
+        time.sleep(FREEZE_SECONDS)
         job.signal(victims, signal.SIGCONT)
     elif fault.kind == "address change":
         job.wan.change_address(victims)
@@ -285,18 +284,12 @@ def summarize(outcomes: Sequence[Outcome]) -> Outputs:
             kind,
             len(group),
             sum(outcome.has_passed for outcome in group),
-            _median_and_maximum([outcome.pause for outcome in group if outcome.pause]),
-            _median_and_maximum([outcome.return_pause for outcome in group if outcome.return_pause]),
+            median_and_maximum([outcome.pause for outcome in group if outcome.pause]),
+            median_and_maximum([outcome.return_pause for outcome in group if outcome.return_pause]),
         )
     for outcome in outcomes:
         if outcome.problem is not None:
             yield f"`{SETUPS[outcome.fault.setup]}` failed after a {outcome.fault.kind}: {outcome.problem}"
-
-
-def _median_and_maximum(values: Sequence[float]) -> str:
-    if not values:
-        return "-"
-    return f"{statistics.median(values):.1f}, {max(values):.1f}"
 
 
 def survival(quick: bool) -> Outputs:

@@ -33,16 +33,21 @@ SLOW_SCENARIOS = [
 ]
 
 
-@pytest.fixture
-def chaos():
+def import_chaos_test(name):
+    """Return a module of `benchmarks.faults` that runs a job on a `Wan`. Skip the test if this machine cannot."""
     require_nats_server()
-    chaos = pytest.importorskip("benchmarks.faults.elastic_chaos")
+    module = pytest.importorskip(f"benchmarks.faults.{name}")
     from benchmarks.common import wan
 
     if not wan.is_available():
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
         give_up("the nodes' network needs root, iproute2 and nftables")
-    return chaos
+    return module
+
+
+@pytest.fixture
+def chaos():
+    return import_chaos_test("elastic_chaos")
 
 
 @pytest.mark.multi
