@@ -5,20 +5,22 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from geartrain.attach.hook_dispatch import HookDispatcher
+from geartrain.attach.dispatcher import HookDispatcher
+from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
+from geartrain.attach.progress import Progress
 from geartrain.attach.registry import ATTACHED_LOOPS
-from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.steps import StepDriver
+from geartrain.attach.workers import Workers
 from geartrain.attach.wrappers.combined_optimizer import CombinedOptimizer, separate_optimizers
-from geartrain.attach.wrappers.detection import check_model_not_distributed, check_optimizer_not_distributed
-from geartrain.attach.wrappers.fsdp_replicas import attach_to_shards, sharded_replica_context
+from geartrain.attach.wrappers.detection import check_model_not_distributed, check_optimizer_not_distributed, is_sharded
 from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_STATE_COPIES, memory_capacity_bytes
 from geartrain.core.context import Context
@@ -33,6 +35,9 @@ from geartrain.core.sync.exchange_timer import GivesHint
 from geartrain.core.sync.gradient_sync import hint_if_slow
 from geartrain.core.sync.initial_sync import broadcast_initial_state, check_same_configuration
 from geartrain.pool.environment import END_FILE_VARIABLE, replace_auto, resume_setting
+
+if TYPE_CHECKING:
+    from geartrain.attach.elastic_steps import ElasticSteps
 
 _HINT_PATIENCE_SECONDS = 5.0
 
@@ -138,7 +143,11 @@ def attach(
 
     with ExitStack() as cleanup:
         prepared = cleanup.enter_context(strategy.prepare_user_model(model))
-        replicas = sharded_replica_context(strategy, model, ctx)
+        replicas = None
+        if is_sharded(model):
+            from geartrain.attach.wrappers import fsdp_replicas
+
+            replicas = fsdp_replicas.sharded_replica_context(strategy, model, ctx)
         strategy_ctx = replicas or ctx
         loop = TrainingLoop(
             model=model,
@@ -158,17 +167,18 @@ def attach(
             if isinstance(strategy, GivesHint):
                 hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
         else:
-            step_hooks = attach_to_shards(prepared, replicas, dispatcher.strategy_loop)
+            step_hooks = fsdp_replicas.attach_to_shards(prepared, replicas, dispatcher.strategy_loop)
         cleanup.callback(step_hooks.close)
         if step_hooks.owns_step:
             _check_can_own_step(strategy, user_optimizers)
         cleanup.callback(dispatcher.close)
         dispatcher.register_hooks(step_hooks, user_optimizers)
 
-        driver = _create_driver(strategy, dispatcher, ctx, ctx.num_workers // strategy_ctx.num_workers)
+        workers = Workers(ctx, replica_size=ctx.num_workers // strategy_ctx.num_workers)
+        driver, elastic = _create_driver(strategy, Progress(dispatcher, workers))
         cleanup.callback(driver.close)
         _add_checkpoints(driver, scaler, checkpoint_dir, checkpoint_every, resume)
-        job = AttachedJob(driver, scaler, cleanup.pop_all())
+        job = AttachedJob(driver, elastic, scaler, cleanup.pop_all())
         cleanup.callback(job.close)
         job.register(schedulers=_as_list(schedulers), state=_as_list(state))
         cleanup.pop_all()
@@ -212,16 +222,19 @@ def _batch_weight_or_equal(batch_weight: Callable[[], float] | None, ctx: Contex
     return ValidatedBatchWeight(batch_weight, ctx)
 
 
-def _create_driver(strategy: Strategy, dispatcher: HookDispatcher, ctx: Context, replica_size: int) -> StepDriver:
+def _create_driver(strategy: Strategy, progress: Progress) -> tuple[StepDriver, ElasticSteps | None]:
+    ctx = progress.workers.ctx
     if os.environ.get(END_FILE_VARIABLE):
         from geartrain.attach.pool_script import begin_training
 
         begin_training(is_first_process=ctx.rank == 0)
     if not ctx.node_role.is_elastic:
-        return StepDriver(dispatcher, ctx, replica_size, strategy)
-    from geartrain.attach.elastic_driver import ElasticStepDriver
+        return StepDriver(progress, FixedSteps(progress), strategy), None
+    from geartrain.attach.elastic_steps import ElasticSteps
 
-    return ElasticStepDriver(dispatcher, ctx, replica_size, strategy)
+    elastic = ElasticSteps(progress, strategy, close_job=lambda: driver.close())
+    driver = StepDriver(progress, elastic, strategy)
+    return driver, elastic
 
 
 def _add_checkpoints(
@@ -241,7 +254,7 @@ def _add_checkpoints(
 
     options = LoopCheckpointOptions.parse(folder, every, resume)
     if role.owns_run:
-        driver.observer = LoopCheckpointer(driver, scaler, options)
+        driver.set_observer(LoopCheckpointer(driver, scaler, options))
 
 
 def _check_memory(strategy: Strategy, loop: TrainingLoop, ctx: Context, cleanup: ExitStack) -> None:

@@ -15,13 +15,14 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from geartrain.attach.data.work_split import LossReduction, WorkPlan
-from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
+from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import StrategyError
 from geartrain.common.stored_formats import JOB_STATE
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 if TYPE_CHECKING:
-    from geartrain.attach.data.sharded_loader import ShardedLoader
+    from geartrain.attach.elastic_steps import ElasticSteps
+    from geartrain.attach.sharded_loader import ShardedLoader
     from geartrain.common.job_record import JobSpec
 
 PROGRESS_KEY = "job"
@@ -38,8 +39,12 @@ class AttachedJob:
         step_hooks: The running strategy, for values such as AdaScale's `progress`.
     """
 
-    def __init__(self, driver: StepDriver, scaler: GradScaler | None, cleanup: ExitStack) -> None:
+    def __init__(
+        self, driver: StepDriver, elastic: ElasticSteps | None, scaler: GradScaler | None, cleanup: ExitStack
+    ) -> None:
         self.driver = driver
+        self.elastic = elastic  # the driver's provider, in an elastic job
+        self._progress = driver.progress
         self.ctx = driver.ctx
         self.step_hooks = driver.dispatcher.step_hooks
         self._scaler = scaler
@@ -66,8 +71,7 @@ class AttachedJob:
                 raise StrategyError(
                     f"schedulers and state must have state_dict and load_state_dict, got a {type(item).__name__}"
                 )
-        self.driver.schedulers.extend(schedulers)
-        self.driver.extra_state.extend(state)
+        self._progress.add_objects(schedulers, state)
 
     # --- data ---
 
@@ -105,7 +109,7 @@ class AttachedJob:
             StrategyError: If the loader does not form batches or is already distributed, or the job has a loader.
         """
         from geartrain.attach.data.batch_source import BatchSource
-        from geartrain.attach.data.sharded_loader import ShardedLoader
+        from geartrain.attach.sharded_loader import ShardedLoader
 
         self._check_attached()
         count = self.driver.dispatcher.strategy_loop.num_microbatches
@@ -124,8 +128,8 @@ class AttachedJob:
             loss_reduction=loss_reduction,
             coupled_loss=_checked_coupled_loss(coupled_loss),
         )
-        self.driver.dispatcher.needs_batch = True
-        for scheduler in self.driver.schedulers:
+        self.driver.dispatcher.guard.require_batches()
+        for scheduler in self._progress.schedules.schedulers:
             if hasattr(scheduler, "split_batches"):  # Accelerate's would otherwise step once for each process
                 scheduler.split_batches = True
         return self._loader
@@ -140,13 +144,13 @@ class AttachedJob:
         if self._loader is None:
             raise StrategyError("job.epochs needs the training data; call loader = job.shard(loader) first")
         epochs = _as_range("job.epochs", bounds)
-        self._check_not_exhausted("epochs", epochs, self.driver.position.epoch)
-        self.driver.settings[EPOCHS_KEY] = [epochs.start, epochs.stop, epochs.step]
+        self._check_not_exhausted("epochs", epochs, self._progress.position.epoch)
+        self.driver.provider.share_setting(EPOCHS_KEY, [epochs.start, epochs.stop, epochs.step])
         if (spec := self._job_to_follow()) is not None:
             main_bounds: Any = spec.settings.get(EPOCHS_KEY)
             epochs = range(*main_bounds) if main_bounds else epochs
         elif self.step == 0 and epochs.start > 0 and self.ctx.node_role.owns_run:
-            self.driver.step = self._steps_before_epoch(epochs.start)
+            self._progress.move_to(self._steps_before_epoch(epochs.start))
         return self._loader.epochs(epochs)
 
     def _steps_before_epoch(self, epoch: int) -> int:
@@ -155,7 +159,7 @@ class AttachedJob:
             return min(counts)
         if epoch == 1 and not any(optimizer.state for optimizer in optimizers):  # the script counts from 1
             return 0
-        return epoch * (self.driver.plan.steps_per_epoch or 0)
+        return epoch * (self._progress.plan.steps_per_epoch or 0)
 
     def steps(
         self,
@@ -190,7 +194,7 @@ class AttachedJob:
                 loss_reduction=loss_reduction,
                 coupled_loss=_checked_coupled_loss(coupled_loss),
             )
-            if plan != self.driver.plan:
+            if plan != self._progress.plan:
                 self.driver.set_plan(plan)
         elif max_share is not None:
             raise StrategyError("max_share limits a share of the global batch; also pass batch_size")
@@ -202,13 +206,13 @@ class AttachedJob:
             steps = range(spec.steps or steps.stop)
         elif steps.start > self.step and self.ctx.node_role.owns_run:
             self.driver.end_step_if_taken()
-            self.driver.step = steps.start
+            self._progress.move_to(steps.start)
         return self.driver.steps(steps.stop, assigns_rows=batch_size is not None)
 
     def _job_to_follow(self) -> JobSpec | None:
         """On a node that has yet to join, wait for the main node, whose batch size and length replace the script's."""
         node = self.ctx.elastic
-        if node is None or node.is_main or self.driver.num_ended_steps > 0 or self.driver.has_ended:
+        if node is None or node.is_main or self._progress.num_ended_steps > 0 or self._progress.has_ended:
             return None
         return node.wait_for_job()
 
@@ -216,7 +220,7 @@ class AttachedJob:
         """A first call may find nothing to do, if the script has resumed a finished job."""
         previous_stop = self._previous_stops.get(unit, 0)
         self._previous_stops[unit] = values.stop
-        if values and values.stop <= min(previous_stop, position) and not self.driver.has_ended:
+        if values and values.stop <= min(previous_stop, position) and not self._progress.has_ended:
             raise StrategyError(
                 f"job.{unit} counts the {unit} of the whole job, and the first {values.stop} are already done, so this "
                 f"loop would be empty.\n  loop once over job.{unit}(total), with the total of all your loops"
@@ -284,7 +288,7 @@ class AttachedJob:
         """Restore the result of `state_dict`. Load the models and optimizers too, after `attach`."""
         self._check_attached()
         self.driver.end_step_if_taken()
-        self.driver.dispatcher.loaded_weights.has_loaded_state = True
+        self.driver.dispatcher.loaded_weights.note_loaded_state()
         with JOB_STATE.loading(state, "given to job.load_state_dict") as strategy_state:
             progress = strategy_state.pop(PROGRESS_KEY)
             self.step_hooks.load_state_dict(strategy_state)
@@ -319,7 +323,7 @@ class AttachedJob:
 
     def _close_at_exit(self) -> None:
         has_crashed = hasattr(sys, "last_value")
-        if not has_crashed and not self.driver.is_alone:
+        if not has_crashed and not self.driver.workers.is_alone:
             warnings.warn(
                 "the script has ended without job.finish(), so its model may lack the last updates of other workers; "
                 "call job.finish() before you save the final model",

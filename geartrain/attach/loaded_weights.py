@@ -43,6 +43,10 @@ class LoadedWeights:
         self._last_share = 1.0  # so that the first of recurring edits is not a load
         self.has_loaded_state = False
 
+    def note_loaded_state(self) -> None:
+        """Call when the strategy's state is restored, so that the weights that come with it do not reset it."""
+        self.has_loaded_state = True
+
     def notify_strategy(self) -> None:
         """Call the hook if the weights were replaced since the last step. Call before each step, and at the end."""
         # Asked each time, because the hooks may have chosen a strategy meanwhile.

@@ -246,22 +246,19 @@ class LookAheadLoop:
     # --- the update ---
 
     def before_optimizer_step(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Prepare the real step, and return the arguments for it. `args` begins with the optimizer."""
-        closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
+        self, optimizer: Optimizer, closure: Callable[[], Any] | None
+    ) -> Callable[[], Any] | None:
+        """Prepare the real step, and return the closure for it."""
         if closure is None:
             self._prepare_update(optimizer)
-            return args, kwargs
+            return None
 
         def run_closure_and_prepare() -> Any:
             loss = closure()  # It may run backward, and clip.
             self._prepare_update(optimizer)
             return loss
 
-        if len(args) > 1:
-            return (args[0], run_closure_and_prepare, *args[2:]), kwargs
-        return args, {**kwargs, "closure": run_closure_and_prepare}
+        return run_closure_and_prepare
 
     def _prepare_update(self, optimizer: Optimizer) -> None:
         if self.hooks.current is None:  # a step before the first backward pass

@@ -12,11 +12,14 @@ import sys
 import time
 import traceback
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from geartrain.common.logs import log_beside_script
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
 from geartrain.pool.environment import END_FILE_VARIABLE
+
+if TYPE_CHECKING:
+    from geartrain.core.context import Context
 
 logger = logging.getLogger(__name__)
 
@@ -70,6 +73,14 @@ def begin_training(*, is_first_process: bool) -> None:
     if num_finished_trainings() > 0 and is_first_process and not _has_noted_training_alone:
         _has_noted_training_alone = True
         logger.warning("Other machines help only with a script's first training, so this one runs here alone")
+
+
+def end_training(ctx: Context, error: BaseException | None, *, is_finished: bool) -> None:
+    """Call when a loop has left its job. A script that only helps ends here, and any other goes on alone."""
+    if is_started_by_join() and not hasattr(sys, "last_value"):  # otherwise the script is already over
+        end_helper_script(error, is_finished=is_finished, is_first_process=ctx.rank == 0)
+    if is_finished and ctx.elastic is not None and count_training(is_first_process=ctx.rank == 0):
+        ctx.elastic = None
 
 
 def end_helper_script(error: BaseException | None, *, is_finished: bool, is_first_process: bool) -> NoReturn:

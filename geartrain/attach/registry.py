@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -25,11 +25,11 @@ class AttachedLoop(ScaledLoop, Protocol):
 
     Attributes:
         thread: The thread that has attached the loop.
-        on_loss: See `LoopCallHooks`.
     """
 
     thread: threading.Thread
-    on_loss: Callable[[Tensor], None]
+
+    def on_loss(self, loss: Tensor) -> None: ...
 
     def clipping(self, call: ClipCall) -> AbstractContextManager[None]: ...
 

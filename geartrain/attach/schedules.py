@@ -1,72 +1,101 @@
-"""Copies of a loop's learning-rate schedules, and how to continue a saved one after the script has changed it."""
+"""A loop's learning-rate schedules, as the job copies, holds and advances them."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from geartrain.common.errors import StrategyError
 from geartrain.core.elastic import load_optimizer_options, optimizer_options
-from geartrain.core.optim.hyperparameters import format_setting
 
 Schedules = dict[str, list[Any]]
 """The state of each scheduler under "schedulers", and the `optimizer_options` of each optimizer under "optimizers"."""
 
 
-def copy_schedules(schedulers: Sequence[Any], optimizers: Sequence[Optimizer]) -> Schedules:
-    """Return a copy that later steps do not change."""
-    states = [scheduler.state_dict() for scheduler in schedulers]
-    options = [optimizer_options(optimizer) for optimizer in optimizers]
-    return copy.deepcopy({"schedulers": states, "optimizers": options})
+class LoopSchedules:
+    """The attached schedulers, and the optimizers' options that they or the script change.
 
+    After a jump into another epoch, the script runs its code for the end of the old epoch and the start of the new one,
+    such as `scheduler.step()`. The job's schedules already have that effect, so they are held until the next step.
 
-def load_schedules(schedulers: Sequence[Any], optimizers: Sequence[Optimizer], schedules: Schedules) -> None:
-    """Restore the result of `copy_schedules`."""
-    schedules = copy.deepcopy(schedules)
-    for scheduler, state in zip(schedulers, schedules["schedulers"], strict=True):
-        scheduler.load_state_dict(state)
-    for optimizer, groups in zip(optimizers, schedules["optimizers"], strict=True):
-        load_optimizer_options(optimizer, groups)
+    Attributes:
+        is_live: Whether they include the effect of the script's code for the start of this epoch.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
+        self.schedulers: list[Any] = []
+        self.is_live = False
+        self._held: Schedules | None = None
+
+    def add(self, schedulers: Sequence[Any]) -> None:
+        """Attach more schedulers."""
+        self.schedulers.extend(schedulers)
+
+    def check_all_attached(self, reason: str) -> None:
+        """Raise `StrategyError` if an optimizer has a scheduler that the job cannot move, but must for `reason`."""
+        scheduled = [optimizer for optimizer in self._optimizers if "initial_lr" in optimizer.param_groups[0]]
+        if len(self.schedulers) < len(scheduled):
+            raise StrategyError(
+                f"{reason}, and a scheduler that is not attached would fall behind.\n"
+                "  pass all of them in attach(..., schedulers=[scheduler])"
+            )
+
+    def pass_step(self) -> None:
+        """Advance the schedulers over a step that the script does not get."""
+        for scheduler in self.schedulers:
+            if not isinstance(scheduler, ReduceLROnPlateau):
+                scheduler.step()
+
+    def copy(self) -> Schedules:
+        """Return a copy that later steps do not change."""
+        states = [scheduler.state_dict() for scheduler in self.schedulers]
+        options = [optimizer_options(optimizer) for optimizer in self._optimizers]
+        return copy.deepcopy({"schedulers": states, "optimizers": options})
+
+    def load(self, schedules: Schedules) -> None:
+        """Restore the result of `copy`."""
+        schedules = copy.deepcopy(schedules)
+        for scheduler, state in zip(self.schedulers, schedules["schedulers"], strict=True):
+            scheduler.load_state_dict(state)
+        for optimizer, groups in zip(self._optimizers, schedules["optimizers"], strict=True):
+            load_optimizer_options(optimizer, groups)
+
+    # --- holding them ---
+
+    def set_live(self, is_live: bool) -> None:
+        """See `is_live`."""
+        self.is_live = is_live
+
+    def enter_running_epoch(self) -> None:
+        """Call before the loop runs its code for the start of an epoch of which some steps are already done."""
+        if self.is_live:  # they already have the effect of that code, such as `lr *= 0.1`
+            self.hold()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether `release` will undo what the script does to them."""
+        return self._held is not None
+
+    def hold(self) -> None:
+        """Remember them, until `release`."""
+        self._held = self.copy()
+
+    def restore_held(self) -> None:
+        """Undo what the script has done to them since `hold`, if they are held."""
+        if self._held is not None:
+            self.load(self._held)
+
+    def release(self) -> None:
+        """Restore them, and let the script's changes count again."""
+        self.restore_held()
+        self._held = None
 
 
 def unwrap_scheduler(scheduler: Any) -> Any:
     """Return the scheduler that Accelerate has wrapped, or else `scheduler` itself."""
     return getattr(scheduler, "scheduler", scheduler)
-
-
-def apply_changes(saved: Schedules, before: Schedules, now: Schedules) -> tuple[Schedules, list[str]]:
-    """Return `saved` with the settings that the script has changed, and a description of each change.
-
-    A learning rate keeps its position in the schedule: it is multiplied by the ratio of the initial ones.
-
-    Args:
-        saved: The schedules in a checkpoint.
-        before, now: Those before the first step, when the checkpoint's run began and in this script.
-    """
-    changes: list[str] = []
-    merged: Schedules = _merge(saved, before, now, "", changes)
-    optimizers = zip(merged["optimizers"], saved["optimizers"], before["optimizers"], now["optimizers"], strict=True)
-    for groups in optimizers:
-        for group, saved_group, old, new in zip(*groups, strict=True):
-            old_rate = old.get("initial_lr", old.get("lr"))
-            if old_rate and "lr" in saved_group:
-                group["lr"] = saved_group["lr"] * (new.get("initial_lr", new["lr"]) / old_rate)
-    return merged, list(dict.fromkeys(changes))
-
-
-def _merge(saved: Any, before: Any, now: Any, name: str, changes: list[str]) -> Any:
-    if format_setting(before) == format_setting(now):
-        return saved
-    versions = (saved, before, now)
-    if all(isinstance(each, Mapping) for each in versions) and before.keys() == now.keys():
-        merged = copy.copy(saved)
-        for key in saved.keys() & now.keys():
-            merged[key] = _merge(saved[key], before[key], now[key], str(key), changes)
-        return merged
-    if all(isinstance(each, list) for each in versions) and len(saved) == len(before) == len(now):
-        return [_merge(*items, name, changes) for items in zip(*versions, strict=True)]
-    if not name.startswith("_") and name not in ("initial_lr", "base_lrs"):  # they only repeat the learning rate
-        changes.append(f"{name} from {format_setting(before)} to {format_setting(now)}")
-    return now

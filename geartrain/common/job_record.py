@@ -98,40 +98,6 @@ class ReplicaSummary(Message):
     epsilon: float
 
 
-class LearningRates(Message):
-    """The learning rates that a user's loop has set in some steps of a round.
-
-    Attributes:
-        values: The index of the step, that of the optimizer, and its mean over the parameter groups.
-        max_lag: The steps that this node has skipped, which the schedule may not have counted. None if its optimizer
-            adapts the learning rate.
-        mismatch: Describes a learning rate of the main node that no skipped step explains.
-    """
-
-    values: tuple[tuple[NonNegativeInt, NonNegativeInt, float], ...] = ()
-    max_lag: NonNegativeInt | None = 0
-    mismatch: str | None = None
-
-    @property
-    def may_differ(self) -> bool:
-        """Whether the same script could give other values in the same steps on another node."""
-        return self.max_lag != 0
-
-    def difference_from(self, other: LearningRates, name: str) -> str | None:
-        """Describe the first difference from the node `name`, in the steps that both have."""
-        expected = {(step, index): rate for step, index, rate in other.values}
-        for step, index, rate in self.values:
-            other_rate = expected.get((step, index), rate)
-            if not is_same_learning_rate(rate, other_rate):
-                return f"its learning rate in step {step + 1} was {rate:.6g}, but {other_rate:.6g} on {name}"
-        return None
-
-
-def is_same_learning_rate(one: float, other: float) -> bool:
-    """Return whether two learning rates are equal, given that a node may compute its own in float32."""
-    return math.isclose(one, other, rel_tol=1e-3, abs_tol=1e-8)
-
-
 class Report(Message):
     """What a node tells the main node when it acknowledges a round.
 
@@ -148,7 +114,7 @@ class Report(Message):
         has_omitted_update: Whether the script has left out a committed update since the weights were last compared.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
         data_checksum: Its latest step, and a checksum of the global batch that its script's loader gave for it.
-        learning_rates: Those of its local steps, if no scheduler in the recipe sets them.
+        learning_rates: For each optimizer whose rate its script sets, its last local step, its index and that rate.
         clipping: The limits at which its script clips in every local step, or None if they are unknown or vary.
         optimizer_options: On the main node of a user's loop, its step, and its learning rates and the like as JSON.
         update_norm: The norm of its own contribution, or None if it had none.
@@ -171,7 +137,7 @@ class Report(Message):
     has_omitted_update: bool = False
     has_overflow: bool = False
     data_checksum: tuple[int, int] | None = None
-    learning_rates: LearningRates = LearningRates()
+    learning_rates: tuple[tuple[NonNegativeInt, NonNegativeInt, float], ...] = ()
     clipping: str | None = None
     optimizer_options: tuple[NonNegativeInt, str] | None = None
     update_norm: float | None = None

@@ -155,23 +155,19 @@ def _distance(replica: ReplicaSummary, reference: ReplicaSummary) -> float:
 
 
 def review_learning_rates(record: JobRecord, reports: Mapping[str, Report], now: float) -> JobRecord:
-    """Return the record without the members that follow another schedule."""
-    advice = "use the same schedule on all nodes, and compute it from job.step"
+    """Return the record without the members whose scripts set other learning rates than the main node's."""
+    main = record.main
+    expected = {(step, index): rate for step, index, rate in reports[main.id].learning_rates}
     for member in record.members[1:]:
-        if mismatch := reports[member.id].learning_rates.mismatch:
-            record = record.without(member.id).with_event("evicted", member, now, f"{mismatch}; {advice}")
-    reference = None
-    for member in record.members:
-        rates = reports[member.id].learning_rates
-        if rates.may_differ and reference is None:
-            break  # among the others, it is unknown which one has the job's schedule
-        if rates.may_differ or not rates.values:
-            continue
-        if reference is None:
-            reference = member
-        elif difference := rates.difference_from(reports[reference.id].learning_rates, reference.name):
-            detail = f"{difference}; {advice}"
-            record = record.without(member.id).with_event("evicted", member, now, detail)
+        for step, index, rate in reports[member.id].learning_rates:
+            main_rate = expected.get((step, index), rate)
+            if not math.isclose(rate, main_rate, rel_tol=1e-3, abs_tol=1e-8):  # a node may compute it in float32
+                detail = (
+                    f"its learning rate in step {step + 1} was {rate:.6g}, but {main_rate:.6g} on {main.name}; "
+                    "use the same schedule on all nodes, and compute it from job.step"
+                )
+                record = record.without(member.id).with_event("evicted", member, now, detail)
+                break
     return record
 
 

@@ -9,10 +9,10 @@ from functools import partial
 from typing import Any
 
 from geartrain.attach.data.batch_source import BatchSource
-from geartrain.attach.data.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
 from geartrain.attach.data.work_split import split_between_batches, split_each_batch, split_with_limit
 from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
+from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
 from geartrain.common.errors import StrategyError
 
 logger = logging.getLogger(__name__)
@@ -29,10 +29,10 @@ class JobSteps:
         accumulation: The library's batches per step, or None if the integration cannot add backward passes.
         on_step: Called with each step, and returns the item to yield.
         local_data, coupled_loss: See `GeartrainTrainer`.
+        counts_batches: Whether the library's own loop ends an epoch by its length, without asking for another batch.
 
     Attributes:
         batch_size: The job's global batch size.
-        on_job_end: Called when the job has no more steps for this node.
     """
 
     def __init__(
@@ -43,15 +43,16 @@ class JobSteps:
         *,
         local_data: bool,
         coupled_loss: bool | None,
+        counts_batches: bool = False,
     ) -> None:
         ctx = init()
         assert ctx.elastic is not None, "the script has joined a job"
         self._on_step = on_step
-        self.on_job_end: Callable[[], None] = lambda: None
         self._local_data = local_data
         self._coupled_loss = coupled_loss
         self._loader: ShardedLoader | None = None
         self.source = BatchSource(loader, 1)
+        self.source.exhausts_sampler = not counts_batches or self.source.loader.num_workers > 0  # they read ahead
         self.dataset = self.source.dataset
         own_size = self.source.batch_size
         self.batch_size = own_size * (accumulation or 1) * ctx.num_workers
@@ -80,15 +81,15 @@ class JobSteps:
         self.source.set_batch_size(job_size)
         self.source.batches_per_step = self.batch_size // job_size
 
-    def connect(self, job: AttachedJob) -> None:
-        """Yield the steps of `job` from now on."""
-        self._driver = job.driver
+    def connect(self, job: AttachedJob, on_job_end: Callable[[], None] = lambda: None) -> None:
+        """Yield the steps of `job` from now on, and call `on_job_end` when it has no more for this node."""
+        self._progress = job.driver.progress
+        self._on_job_end = on_job_end
         if self._coupled_loss and job.is_main and self.source.batches_per_step == job.ctx.num_workers:
             logger.warning(
                 "Other machines cannot help: the loss may compare the samples of a batch, so batches are not divided, "
                 "and each worker here has only one per step. With gradient accumulation, they share a step's batches"
             )
-        job.driver.loss_guard.is_under_library = True
         self._loader = ShardedLoader(
             self.source,
             job.driver,
@@ -97,6 +98,7 @@ class JobSteps:
             max_share=self._max_share,
             local=self._local_data,
             coupled_loss=self._coupled_loss,
+            is_under_library=True,
         )
 
     def __len__(self) -> int:
@@ -108,5 +110,5 @@ class JobSteps:
         if self._loader is not None:
             for step in self._loader.steps():
                 yield self._on_step(step)
-            if self._driver.has_ended:
-                self.on_job_end()
+            if self._progress.has_ended:
+                self._on_job_end()

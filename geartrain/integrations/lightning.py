@@ -1,43 +1,43 @@
-"""A strategy for Lightning: `Trainer(strategy=GeartrainStrategy("diloco:period=50"))`, and the same for Fabric."""
+"""A strategy for Lightning's Trainer: `Trainer(strategy=GeartrainStrategy("diloco:period=50"))`."""
 
 from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
-from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.fabric.utilities import seed
 from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, Timer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities import rank_zero_only
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DistributedSampler
 
-from geartrain.attach.data.sharded_loader import LoadedStep
-from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
+from geartrain.attach.elastic.main_script import Evaluation
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
+from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
 from geartrain.common.library_releases import explain_missing_names, require_attributes
 from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
+from geartrain.integrations.lightning_fabric import GeartrainFabricStrategy
 from geartrain.integrations.lightning_logs import JobLogs
+from geartrain.integrations.lightning_shared import BackwardSyncControl, StartMethod, strategy_state_folder
 from geartrain.integrations.loop_adapter import (
     EMBEDDED_STATE_KEY,
-    STATE_FOLDER_SUFFIX,
     TrainingLoopAdapter,
     is_helper_node,
 )
 
-StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
+__all__ = ["GeartrainFabricStrategy", "GeartrainStrategy"]
 
 LEFT_JOB_CHECKPOINT = "left-job.ckpt"
 """The file in the trainer's `default_root_dir` that the main node saves when its job is interrupted."""
@@ -93,7 +93,7 @@ class GeartrainStrategy(DDPStrategy):
     ) -> None:
         super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
-        self._sync_control = _BackwardSyncControl()
+        self._sync_control = BackwardSyncControl()
         self._validation = ExitStack()
         self._local_data = local_data
         self._coupled_loss = coupled_loss
@@ -127,7 +127,7 @@ class GeartrainStrategy(DDPStrategy):
         if self._job_steps is not None:
             self._connect(job, self._job_steps)
         if trainer.ckpt_path is not None:
-            self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path), self._embedded_state)
+            self._loop.load_strategy_state(strategy_state_folder(trainer.ckpt_path), self._embedded_state)
         self._loop.set_progress(trainer.global_step // len(self.optimizers), total_steps)
 
     def block_backward_sync(self) -> AbstractContextManager[None]:
@@ -224,8 +224,8 @@ class GeartrainStrategy(DDPStrategy):
             on_step=self._begin_loaded_step,
             local_data=self._local_data,
             coupled_loss=self._coupled_loss,
+            counts_batches=True,
         )
-        job_steps.source.exhausts_sampler = job_steps.source.loader.num_workers > 0  # as under Lightning's own loop
         self._set_while_training(self, "_job_steps", job_steps)
         self._set_while_training(self, "_loaded_step", None)
         for name in ("limit_train_batches", "val_check_interval"):  # an integer counts batches
@@ -236,20 +236,25 @@ class GeartrainStrategy(DDPStrategy):
     def _connect(self, job: AttachedJob, job_steps: JobSteps) -> None:
         fit_loop = self.lightning_module.trainer.fit_loop
         epoch_loop = fit_loop.epoch_loop
-        job_steps.connect(job)
+        job_steps.connect(job, on_job_end=self._stop)
         # A node that joins gets `global_step` from these.
         job.register(
             state=[epoch_loop.automatic_optimization.optim_progress, epoch_loop.manual_optimization.optim_step_progress]
         )
         fit_loop._data_fetcher.prefetch_batches = 0  # the next share is not known before this step has ended
         iter(fit_loop._data_fetcher)
-        job_steps.on_job_end = self._stop
         trainer = self.lightning_module.trainer
-        assert isinstance(job.driver, ElasticStepDriver), "only an elastic job has its own steps"
-        job.driver.settings.update({name: getattr(owner, name) for owner, name in self._length_settings()})
+        assert job.elastic is not None, "only an elastic job has its own steps"
+        for owner, name in self._length_settings():
+            job.elastic.share_setting(name, getattr(owner, name))
         if trainer.enable_validation and isinstance(trainer.val_check_batch, int):
-            job.driver.settings[EVALUATION_KEY] = [trainer.val_check_batch, trainer.check_val_every_n_epoch is not None]
-        self._set_while_training(self, "_logs", JobLogs(job.driver, epoch_loop._results, self.lightning_module))
+            is_per_epoch = trainer.check_val_every_n_epoch is not None
+            job.elastic.set_evaluation(
+                Evaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
+            )
+        self._set_while_training(
+            self, "_logs", JobLogs(job.elastic.metrics, epoch_loop._results, self.lightning_module)
+        )
         if self._is_helper:  # it has no validation loss, and gets the learning rate from the main node
             configs = [config for config in trainer.lr_scheduler_configs if not config.reduce_on_plateau]
             self._set_while_training(self, "lr_scheduler_configs", configs)
@@ -266,7 +271,7 @@ class GeartrainStrategy(DDPStrategy):
         self._loaded_step = step
         self._microbatch_index = 0
         for owner, name in self._length_settings():  # a restarted main node may train for longer
-            setattr(owner, name, self._loop.job.driver.follow_setting(name, getattr(owner, name)))
+            setattr(owner, name, self._loop.job.driver.provider.follow_setting(name, getattr(owner, name)))
         fit_loop = self.lightning_module.trainer.fit_loop
         skipped_epochs = step.epoch - fit_loop.epoch_progress.current.processed
         batches = fit_loop.epoch_loop.batch_progress
@@ -346,8 +351,8 @@ class GeartrainStrategy(DDPStrategy):
     def _finish(self) -> None:
         """Detach the strategy. A main node that has left its job, or does so in the last rounds, saves a checkpoint."""
         job = self._loop.job
-        if job is not None and isinstance(job.driver, ElasticStepDriver):
-            job.driver.save_after_leaving = self._save_left_job
+        if job is not None and job.elastic is not None:
+            job.elastic.save_after_leaving(self._save_left_job)
         self._loop.detach_strategy()
 
     # --- validation and checkpoints ---
@@ -390,7 +395,7 @@ class GeartrainStrategy(DDPStrategy):
             super().save_checkpoint({**checkpoint, EMBEDDED_STATE_KEY: embedded}, filepath, storage_options)
         else:
             super().save_checkpoint(checkpoint, filepath, storage_options)
-            self._loop.save_strategy_state(_strategy_state_folder(filepath))
+            self._loop.save_strategy_state(strategy_state_folder(filepath))
 
     def load_checkpoint(self, *args: Any, **options: Any) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(*args, **options)
@@ -400,113 +405,9 @@ class GeartrainStrategy(DDPStrategy):
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
         if self.local_rank == 0 and not self._is_helper:
-            folder = _strategy_state_folder(filepath)
+            folder = strategy_state_folder(filepath)
             with suppress(OSError):  # nodes that share a file system delete the same folder
                 remove_written_files(folder.parent, folder.name)
-
-
-class GeartrainFabricStrategy(FabricDDPStrategy):
-    """The Lightning Fabric counterpart of `GeartrainStrategy`. Call `finish()` after training.
-
-    In an elastic job, divide the data with `fabric.strategy.job.shard(loader)` in place of `setup_dataloaders`.
-
-    Args:
-        strategy, skip_unused, process_group_backend, timeout, start_method: See `GeartrainStrategy`.
-
-    Example:
-        fabric = Fabric(devices=8, strategy=GeartrainFabricStrategy("diloco:period=50"))
-        fabric.launch()
-        model, optimizer = fabric.setup(model, optimizer)
-        ...  # the training loop
-        fabric.strategy.finish()
-    """
-
-    def __init__(
-        self,
-        strategy: str | Strategy | None = None,
-        *,
-        skip_unused: bool = False,
-        process_group_backend: str | None = None,
-        timeout: timedelta = timedelta(minutes=30),
-        start_method: StartMethod = "popen",
-    ) -> None:
-        super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
-        self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
-        self._backward_sync_control = _BackwardSyncControl()
-        self._modules: list[nn.Module] = []
-        self._optimizers: list[Optimizer] = []
-
-    @property
-    def job(self) -> AttachedJob:
-        """The result of `geartrain.attach` for the models and optimizers that have been set up."""
-        if self._loop.job is None:
-            raise StrategyError("there is no job yet; call fabric.setup(model, optimizer) first")
-        return self._loop.job
-
-    def setup_module(self, module: nn.Module) -> nn.Module:
-        """Return the module without a DDP wrapper, because the geartrain strategy does all communication."""
-        self._modules.append(module)
-        return module
-
-    def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
-        """Attach the strategy to all optimizers so far, and to the modules that have their parameters."""
-        if not any(_is_trained_by(module, optimizer) for module in self._modules):
-            raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
-        self._optimizers.append(optimizer)
-        trained = [module for module in self._modules if any(_is_trained_by(module, each) for each in self._optimizers)]
-        self._model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
-        self._loop.abort()
-        self._attach_strategy()
-        return optimizer
-
-    def _attach_strategy(self) -> None:
-        self._loop.attach_strategy(
-            self._model,
-            self._optimizers,
-            num_microbatches=1,
-            last_backward=lambda: not self._backward_sync_control.accumulating,
-        )
-
-    def finish(self) -> None:
-        """Complete in-flight communication and detach the strategy. All workers then have the same model."""
-        self._loop.detach_strategy()
-        self._optimizers.clear()
-
-    def common_model(self) -> AbstractContextManager[None]:
-        """Return a context manager that temporarily gives all workers the same weights, for evaluation.
-
-        Replicas that have diverged are averaged. `fabric.save` saves these same weights.
-        """
-        return self._loop.use_synchronized_model()
-
-    def save_checkpoint(self, path: str | Path, state: dict[str, Any], *options: Any, **named: Any) -> None:
-        with self._loop.use_synchronized_model():
-            super().save_checkpoint(path, state, *options, **named)
-            self._loop.save_strategy_state(_strategy_state_folder(path))
-
-    def load_checkpoint(self, path: str | Path, state: Any = None, *options: Any, **named: Any) -> Any:
-        remainder = super().load_checkpoint(path, state, *options, **named)
-        if isinstance(state, Mapping) and self._loop.job is not None:  # otherwise nothing is restored
-            if self.job.step > 0:  # drop the state of the steps so far
-                self._loop.abort()
-                self._attach_strategy()
-            self._loop.load_strategy_state(_strategy_state_folder(path))
-        return remainder
-
-
-class _BackwardSyncControl:
-    """Implements Fabric's `no_backward_sync` by tracking whether gradients are being accumulated."""
-
-    accumulating = False
-
-    @contextmanager
-    def no_backward_sync(self, module: nn.Module, enabled: bool) -> Iterator[None]:
-        previous = self.accumulating
-        self.accumulating = enabled
-        try:
-            yield
-        finally:
-            self.accumulating = previous
 
 
 def _no_checkpoint(*args: Any, **options: Any) -> None:
@@ -523,15 +424,3 @@ def _pauses_after(trainer: Any, batch_index: int) -> bool:
     if trainer.check_val_every_n_epoch is None:  # the interval then runs across epochs
         num_batches = trainer.fit_loop.epoch_loop.total_batch_idx + 1
     return num_batches % trainer.val_check_batch == 0
-
-
-def _is_trained_by(module: nn.Module, optimizer: Optimizer) -> bool:
-    first_parameter = optimizer.param_groups[0]["params"][0]
-    return any(first_parameter is parameter for parameter in module.parameters())
-
-
-def _strategy_state_folder(checkpoint: str | Path) -> Path:
-    """Return the folder for the strategy state of a checkpoint, resolving symbolic links."""
-    if "://" in str(checkpoint):
-        raise StrategyError(f"checkpoints of this strategy are folders on a file system, and {checkpoint} is not")
-    return Path(str(Path(checkpoint).resolve()) + STATE_FOLDER_SUFFIX)

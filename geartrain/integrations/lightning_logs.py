@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torchmetrics import MeanMetric
 
-from geartrain.attach.elastic_driver import ElasticStepDriver
+from geartrain.attach.elastic.metrics import JobMetrics
 
 _WEIGHT_SUFFIX = " weight"
 
@@ -24,8 +24,8 @@ class JobLogs:
         module: Its `MeanMetric` objects are combined too, since many scripts log their loss in one.
     """
 
-    def __init__(self, driver: ElasticStepDriver, results: Any, module: nn.Module) -> None:
-        self._driver = driver
+    def __init__(self, job_metrics: JobMetrics, results: Any, module: nn.Module) -> None:
+        self._job_metrics = job_metrics
         self._results = results
         self._own_values = defaultdict[str, list[tuple[Tensor, float]]](list)
         self._metrics = {f"metric {name}": each for name, each in module.named_modules() if type(each) is MeanMetric}
@@ -78,13 +78,13 @@ class JobLogs:
         if weight == 0:  # the micro-batch only repeats another worker's sample
             return
         if is_sum:
-            self._driver.add_sums({key: value})
+            self._job_metrics.add_sums({key: value})
         else:
-            self._driver.add_sums({key: weight * value, key + _WEIGHT_SUFFIX: weight})
+            self._job_metrics.add_sums({key: weight * value, key + _WEIGHT_SUFFIX: weight})
 
     def log_step(self, num_samples: int) -> None:
         """Log what the job has committed since the last call. Between two rounds, a mean is that of this worker."""
-        sums = self._driver.take_job_sums()
+        sums = self._job_metrics.take_sums()
         for key, own in self._own_values.items():
             first, _ = own[0]
             if key not in self._metrics and self._results[key].meta.is_sum_reduction:

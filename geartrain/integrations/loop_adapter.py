@@ -16,8 +16,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.attach.attach import attach, resolve_strategy
-from geartrain.attach.choice import ChoosesStrategy
-from geartrain.attach.elastic_driver import ElasticStepDriver
 from geartrain.attach.init import script_node
 from geartrain.attach.job import PROGRESS_KEY, AttachedJob
 from geartrain.attach.pool_script import num_finished_trainings
@@ -99,9 +97,9 @@ class TrainingLoopAdapter:
             last_backward=last_backward,
             checkpoint_every=0,  # the library has its own
         )
-        if isinstance(job.driver, ElasticStepDriver):
+        if job.elastic is not None:
             job.register(schedulers=schedulers)
-            job.driver.max_grad_norm = max_grad_norm
+            job.elastic.set_clipping(max_grad_norm)
         self.job = job
         self._ctx = job.ctx
         self._model = model
@@ -120,8 +118,8 @@ class TrainingLoopAdapter:
 
     def use_shared_order(self) -> None:
         """Tell a strategy that chooses its exchange that the library divides one dataset among the workers."""
-        if isinstance(self._step_hooks, ChoosesStrategy):
-            self._step_hooks.use_shared_order()
+        if self.job is not None:
+            self.job.driver.dispatcher.use_shared_order()
 
     def set_progress(self, step: int, total_steps: float) -> None:
         """Tell the job how many steps the library has taken, unless a checkpoint has done so.
@@ -131,13 +129,13 @@ class TrainingLoopAdapter:
                 positive, if the library does not know it.
         """
         assert self.job is not None, "the strategy is attached"
-        driver = self.job.driver
-        if not driver.position.is_restored:
-            driver.step = step
-            if driver.plan.steps_per_epoch:
-                driver.position.epoch, driver.position.index = divmod(step, driver.plan.steps_per_epoch)
+        progress = self.job.driver.progress
+        if not progress.position.is_restored:
+            progress.move_to(step)
+            if progress.plan.steps_per_epoch:
+                progress.position.move_to(*divmod(step, progress.plan.steps_per_epoch))
         if 0 < total_steps < math.inf:
-            driver.set_length(int(total_steps))
+            self.job.driver.provider.set_length(int(total_steps))
 
     @contextmanager
     def use_synchronized_model(self) -> Iterator[None]:
@@ -212,7 +210,7 @@ class TrainingLoopAdapter:
         # With several workers, the others would never join the collectives of the library's checkpoint.
         if job is None or self._ctx.elastic is None or not job.is_main or self._ctx.num_workers > 1:
             return
-        if job.driver.num_ended_steps == 0 or job.driver.dispatcher.is_updating:
+        if job.driver.progress.num_ended_steps == 0 or job.driver.dispatcher.is_updating:
             return
         try:
             save()
@@ -253,7 +251,8 @@ class TrainingLoopAdapter:
                 state: dict[str, Any] = {"hooks": self.job.state_dict()}
                 del state["hooks"][JOB_STATE.key]
                 progress = state["hooks"].pop(PROGRESS_KEY)
-                if self.job.driver.num_ended_steps or self._ctx.elastic is not None:  # or the library has the position
+                has_own_steps = self.job.driver.progress.num_ended_steps or self._ctx.elastic is not None
+                if has_own_steps:  # otherwise the library has the position
                     state[PROGRESS_KEY] = progress
                 if self._replicas_can_differ:
                     state.update(model=self._model.state_dict(), optimizer=self._optimizer.state_dict())
@@ -304,5 +303,5 @@ class TrainingLoopAdapter:
             self._optimizer.load_state_dict(state["optimizer"])
         if state["hooks"]:
             job.load_state_dict(JOB_STATE.stamp({**state["hooks"], PROGRESS_KEY: None}))
-        if PROGRESS_KEY in state and (job.driver.plan.batch or self._ctx.elastic is not None):
+        if PROGRESS_KEY in state and (job.driver.progress.plan.batch or self._ctx.elastic is not None):
             job.driver.load_state_dict(state[PROGRESS_KEY])

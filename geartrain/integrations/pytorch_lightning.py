@@ -1,6 +1,6 @@
 """`geartrain.integrations.lightning` for scripts that import `pytorch_lightning`.
 
-That package is a copy of `lightning.pytorch` with classes of its own, so this module runs the same source with it.
+That package is a copy of `lightning.pytorch` with classes of its own, so this module runs the same sources with it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,11 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-_PACKAGES = {"lightning.pytorch": "pytorch_lightning", "lightning.fabric": "lightning_fabric"}
+_PACKAGES = {
+    "lightning.pytorch": "pytorch_lightning",
+    "lightning.fabric": "lightning_fabric",
+    "geartrain.integrations.lightning_fabric": __name__,
+}
 
 
 def _import(name: str, *args: Any) -> Any:
@@ -20,6 +24,6 @@ def _import(name: str, *args: Any) -> Any:
     return builtins.__import__(name, *args)
 
 
-_source = SourceFileLoader(__name__, str(Path(__file__).with_name("lightning.py")))
 globals()["__builtins__"] = {**vars(builtins), "__import__": _import}
-exec(_source.get_code(__name__) or "", globals())
+for _file in ("lightning_fabric.py", "lightning.py"):
+    exec(SourceFileLoader(__name__, str(Path(__file__).with_name(_file))).get_code(__name__) or "", globals())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator, Sized
+from collections.abc import Iterator, Sequence, Sized
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import fmean
@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 
-from geartrain.attach.data.sharded_loader import LoadedStep
-from geartrain.attach.elastic_driver import EVALUATION_KEY, ElasticStepDriver
+from geartrain.attach.elastic.main_script import Evaluation
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
+from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
 from geartrain.common.library_releases import explain_missing_names, require_names
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
@@ -107,7 +107,7 @@ class GeartrainTrainer(Trainer):
         self._coupled_loss = coupled_loss
         self._job_steps: JobSteps | None = None  # while it trains in an elastic job
         self._loaded_step: LoadedStep | None = None
-        self._elastic_driver: ElasticStepDriver | None = None
+        self._job_losses: Sequence[float] | None = None  # while it trains in an elastic job
         self._num_logged_losses = 0
         self._earlier_loss: Any = 0  # of this step's micro-batches
         self._loss_factor = 1.0
@@ -146,7 +146,7 @@ class GeartrainTrainer(Trainer):
                     self._loop.save_after_error(lambda: self._save_checkpoint(self.model, None))
                 raise
             self._loop.detach_strategy()
-            if self._elastic_driver is not None and self._elastic_driver.job_losses:
+            if self._job_losses:
                 output = output._replace(training_loss=output.metrics["train_loss"])
             return output
 
@@ -160,7 +160,7 @@ class GeartrainTrainer(Trainer):
         self._move_to_step(job.step)
         if step is None:
             self.control.should_epoch_stop = True
-            if job.driver.has_ended:
+            if job.driver.progress.has_ended:
                 self.control.should_training_stop = True
                 self.control.should_save = job.ctx.elastic is not None and job.ctx.elastic.has_left
             return [], None
@@ -188,7 +188,7 @@ class GeartrainTrainer(Trainer):
         self._earlier_loss = 0
         for index, batch in enumerate(step.batches):
             self.accelerator.sync_gradients = index == len(step.batches) - 1
-            job.driver.dispatcher.scale_gradients(factors[index])
+            job.driver.dispatcher.backward.scale_gradients(factors[index])
             self._loss_factor = factors[index]
             loss: Tensor = super().training_step(model, batch, num_items_in_batch)
             self._earlier_loss = self._earlier_loss + factors[index] * loss
@@ -210,15 +210,11 @@ class GeartrainTrainer(Trainer):
             schedulers=[self.lr_scheduler],
             max_grad_norm=self.args.max_grad_norm or None,
         )
-        job.driver.dispatcher.user_optimizers = [self.optimizer]
+        job.driver.dispatcher.scaling.add_wrappers([self.optimizer])
         if isinstance(self.train_dataset, Sized) and not isinstance(self.train_dataset, IterableDataset):
             self._loop.use_shared_order()
         if self._job_steps is not None:
-            self._job_steps.connect(job)
-            self._share_losses(job)
-            job.driver.settings.update({name: getattr(self.args, name) for name in _SCHEDULE_ARGUMENTS})
-            if self.args.eval_strategy == "steps":
-                job.driver.settings[EVALUATION_KEY] = [self.state.eval_steps, False]
+            self._connect(job, self._job_steps)
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX), self._embedded_state)
         self._loop.set_progress(self.state.global_step, self.state.max_steps)
@@ -261,6 +257,16 @@ class GeartrainTrainer(Trainer):
         if is_helper_node():
             self._follow_main_node()
         return job_steps
+
+    def _connect(self, job: AttachedJob, job_steps: JobSteps) -> None:
+        assert job.elastic is not None, "only an elastic job has its own steps"
+        job_steps.connect(job)
+        self._share_losses(job)
+        self._set_while_training(self, _job_losses=job.elastic.metrics.losses, _num_logged_losses=0)
+        for name in _SCHEDULE_ARGUMENTS:
+            job.elastic.share_setting(name, getattr(self.args, name))
+        if self.args.eval_strategy == "steps":
+            job.elastic.set_evaluation(Evaluation(every_steps=self.state.eval_steps, restarts_each_epoch=False))
 
     def _follow_main_node(self) -> None:
         node = script_node()
@@ -307,19 +313,18 @@ class GeartrainTrainer(Trainer):
             original(loss, **options)
 
         self._set_while_training(self.accelerator, backward=backward)
-        self._set_while_training(self, _elastic_driver=job.driver, _num_logged_losses=0)
 
     def log(self, logs: dict[str, float], *args: Any, **options: Any) -> None:
         """Log metrics. In an elastic job, only the main node does, with the loss of all nodes."""
         if is_helper_node():
             return
-        driver = self._elastic_driver
-        if driver is not None and "loss" in logs:
-            if new_losses := driver.job_losses[self._num_logged_losses :]:
+        losses = self._job_losses
+        if losses is not None and "loss" in logs:
+            if new_losses := losses[self._num_logged_losses :]:
                 logs["loss"] = fmean(new_losses)
-            self._num_logged_losses = len(driver.job_losses)
-        if driver is not None and "train_loss" in logs and driver.job_losses:
-            logs["train_loss"] = fmean(driver.job_losses)
+            self._num_logged_losses = len(losses)
+        if losses and "train_loss" in logs:
+            logs["train_loss"] = fmean(losses)
         super().log(logs, *args, **options)
 
     def get_total_train_batch_size(self, args: Any) -> Any:
@@ -399,8 +404,8 @@ class GeartrainTrainer(Trainer):
     def _load_best_model(self) -> None:
         """Finish the strategy before loading the best model, so that in-flight updates cannot modify it."""
         job = self._loop.job
-        if job is not None and isinstance(job.driver, ElasticStepDriver):  # the other nodes get it too
-            job.driver.before_final_model = super()._load_best_model
+        if job is not None and job.elastic is not None:  # the other nodes get it too
+            job.elastic.end_with_model(super()._load_best_model)
             self._loop.detach_strategy()
         else:
             self._loop.detach_strategy()
@@ -420,8 +425,8 @@ class _EpochCallback(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
         job = self._loop.job
-        if job is not None and job.driver.plan.steps_per_epoch:
-            state.epoch = job.step / job.driver.plan.steps_per_epoch
+        if job is not None and job.driver.progress.plan.steps_per_epoch:
+            state.epoch = job.step / job.driver.progress.plan.steps_per_epoch
 
 
 class _HelperCallback(TrainerCallback):
@@ -435,6 +440,6 @@ class _HelperCallback(TrainerCallback):
         control.should_log = False
         control.should_evaluate = False
         control.should_save = False
-        control.should_training_stop = job is not None and job.driver.has_ended
+        control.should_training_stop = job is not None and job.driver.progress.has_ended
 
     on_epoch_end = on_step_end

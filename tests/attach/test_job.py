@@ -354,7 +354,7 @@ def test_skipping_to_a_position_that_the_job_has_restored_is_refused(workers):
 
 def test_bad_batches_may_be_skipped_after_resuming_and_are_reported(caplog):
     assert run(lambda ctx: resume_and_skip([0, 2, 3]), 1) == [[8, 9, 14, 15]]
-    assert [record.args for record in caplog.records if record.name.endswith("step_driver")] == [(4,), (3, 5)]
+    assert [record.args for record in caplog.records if record.name.endswith("attach.steps")] == [(4,), (3, 5)]
 
 
 @pytest.mark.parametrize("peeks", [False, True])

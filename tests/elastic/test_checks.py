@@ -5,7 +5,6 @@ import math
 import pytest
 import torch
 
-from geartrain.attach.learning_rates import LearningRateLog
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Report
 from geartrain.elastic import replica_summary
 from geartrain.elastic.checks import repair_drift, review_round
@@ -105,37 +104,22 @@ def test_an_update_must_exceed_both_the_others_and_the_recent_ones_to_be_rejecte
     assert (events_of(record), is_accepted) == ([f"{name} rejected" for name in rejected], not rejected)
 
 
-@pytest.mark.parametrize("first_step", [0, 333, 499])
-@pytest.mark.parametrize(("has_skipped", "expected"), [("", ["b evicted"]), ("c", ["b evicted"]), ("b", []), ("a", [])])
-def test_learning_rates_are_compared_in_the_steps_that_nodes_have_in_common(first_step, has_skipped, expected):
-    reports = {"standby": Report()}
-    for name, start, scale in [("a", 0, 1), ("b", first_step, 2), ("c", first_step, 1 + 1e-7)]:
-        log = LearningRateLog()
-        log.max_lag = int(name == has_skipped)
-        for step in range(start, 500):
-            log.add(step, 0, scale / (step + 1))
-        assert len(log.report().values) <= 16
-        reports[name] = Report(learning_rates=log.report())
+@pytest.mark.parametrize(
+    ("main_rates", "rates", "expected"),
+    [
+        ([(9, 0, 0.1)], [(9, 0, 0.2)], ["b evicted"]),
+        ([(9, 0, 0.1), (9, 1, 0.5)], [(9, 0, 0.1), (9, 1, 0.4)], ["b evicted"]),
+        ([(9, 0, 0.1), (9, 1, 0.5)], [(9, 0, 0.2), (9, 1, 0.4)], ["b evicted"]),
+        ([(9, 0, 0.1)], [(9, 0, 0.1 + 1e-8)], []),
+        ([(9, 0, 0.1)], [(8, 0, 0.2)], []),
+        ([(9, 0, 0.1)], [], []),
+        ([], [(9, 0, 0.2)], []),
+    ],
+)
+def test_learning_rates_are_compared_with_the_main_nodes_of_the_same_step(main_rates, rates, expected):
+    reports = {
+        name: Report(learning_rates=tuple(own))
+        for name, own in zip("abc", [main_rates, rates, main_rates], strict=True)
+    }
     record, is_accepted = review_round(job_of(reports), reports, 0.0)
     assert (events_of(record), is_accepted) == (expected, not expected)
-
-
-@pytest.mark.parametrize("skips", [([], [3, 4, 5, 20]), ([3, 4, 5, 20], []), ([1, 30], [7])])
-@pytest.mark.parametrize("counts_skipped_steps", [False, True])
-@pytest.mark.parametrize("scale", [1.0, 1.5])
-def test_skipped_steps_explain_a_schedule_that_lags_and_no_other(skips, counts_skipped_steps, scale):
-    senior = LearningRateLog()
-    junior = LearningRateLog()
-    for step in range(40):
-        for log, skipped, factor in zip([senior, junior], skips, [1.0, scale], strict=True):
-            position = step if counts_skipped_steps else step - log.max_lag
-            log.add(step, 0, factor * min(position / 10, 0.97**position))
-            if step in skipped:
-                log.note_skipped_step()
-        if step % 2 == 1:
-            junior.compare_with(senior.report(), "a")
-            senior.clear()
-            junior.clear()
-    reports = {"a": Report(learning_rates=senior.report()), "b": Report(learning_rates=junior.report())}
-    record, _ = review_round(job_of(reports), reports, 0.0)
-    assert events_of(record) == ["b evicted"] * (scale != 1)

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.attach import hook_dispatch
+from geartrain.attach.guards import misuse
 from geartrain.common.errors import RunError
 from geartrain.common.torch_compat.introspection import tree_leaves
 from tests.elastic.memory import MemoryServer
@@ -24,7 +24,7 @@ BATCHES = torch.randn(3, 40, 6, 8, generator=torch.Generator().manual_seed(0))  
 @pytest.fixture(autouse=True)
 def ignore_collectives_of_other_threads(monkeypatch):
     """`attach` counts the collectives of the whole process to find optimizers that communicate."""
-    monkeypatch.setattr(hook_dispatch, "num_collectives_started", lambda: 0)
+    monkeypatch.setattr(misuse, "num_collectives_started", lambda: 0)
 
 
 def make_model():

@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import OneCycleLR
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.attach import hook_dispatch
+from geartrain.attach.guards import misuse
 from geartrain.elastic import state, state_transfer
 from geartrain.elastic.admission import DownloadEstimate
 from geartrain.elastic.state import Uploads
@@ -163,7 +163,7 @@ class ResetsItsMoments(Script):
 def run_scripts(monkeypatch, script, strategy, *, num_members=1, needs_final_model=False):
     """By default the late node gets no final model, which would hide a difference."""
     # The count is that of the process, and so includes the other node's collectives.
-    monkeypatch.setattr(hook_dispatch, "num_collectives_started", lambda: 0)
+    monkeypatch.setattr(misuse, "num_collectives_started", lambda: 0)
     model = build_model()
     with MemoryServer() as server:
         late = LateNode(monkeypatch, server, asks=ASKS)

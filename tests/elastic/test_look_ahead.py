@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.attach import hook_dispatch
+from geartrain.attach.guards import misuse
 from geartrain.checkpoint.files import checkpoint_path
 from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.elastic.rounds import Rounds
@@ -61,7 +61,7 @@ class PlannedError(Exception):
 def already_joined(monkeypatch):
     """The contexts of a `MemoryServer` are nodes from the start."""
     monkeypatch.setattr("geartrain.trainer.loop.trainer.join_job", lambda *args, **options: None)
-    monkeypatch.setattr(hook_dispatch, "num_collectives_started", lambda: 0)  # it counts those of all threads
+    monkeypatch.setattr(misuse, "num_collectives_started", lambda: 0)  # it counts those of all threads
 
 
 @pytest.fixture(scope="module", autouse=True)

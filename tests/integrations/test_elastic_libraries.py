@@ -15,7 +15,7 @@ from torch.nn.functional import mse_loss
 from torch.optim.lr_scheduler import LambdaLR
 
 import geartrain as gt
-from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.steps import StepDriver
 from tests.comm.gradients import plain_look_ahead as plain
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers_on_second_node
@@ -119,9 +119,9 @@ def test_two_nodes_look_ahead_as_the_plain_rule_does(name, job_server, tmp_path)
         assign = StepDriver.assign
         on_batch = node.on_batch
 
-        def record_share(driver, microbatches, num_job_samples):
-            shares[driver.step] = [(part.weight, list(part.samples)) for part in microbatches if part.weight]
-            return assign(driver, microbatches, num_job_samples)
+        def record_share(driver, step, work):
+            shares[driver.step] = [(part.weight, list(part.samples)) for part in work.microbatches if part.weight]
+            return assign(driver, step, work)
 
         def record_batch(job, rows):
             on_batch(job, rows)

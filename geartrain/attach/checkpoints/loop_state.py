@@ -12,14 +12,9 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from geartrain.attach.schedules import (
-    Schedules,
-    apply_changes,
-    copy_schedules,
-    load_schedules,
-    unwrap_scheduler,
-)
-from geartrain.attach.step_driver import StepDriver
+from geartrain.attach.checkpoints.changed_schedules import apply_changes
+from geartrain.attach.schedules import unwrap_scheduler
+from geartrain.attach.steps import StepDriver
 from geartrain.checkpoint.frozen import check_same_base, omitted_checksums
 from geartrain.checkpoint.health import HealthCheck
 from geartrain.checkpoint.serialization import RebuiltTensor
@@ -46,6 +41,8 @@ class LoopState:
 
     def __init__(self, driver: StepDriver, scaler: GradScaler | None) -> None:
         self._driver = driver
+        self._schedules = driver.progress.schedules
+        self._position = driver.progress.position
         self._scaler = scaler
         self._model = driver.dispatcher.strategy_loop.model
         self._optimizers = driver.dispatcher.optimizers
@@ -53,7 +50,7 @@ class LoopState:
         self.is_sharded = any(is_dtensor(parameter) for parameter in self._model.parameters())
         self._frozen_checksums = self._checksums_of_frozen_parameters()
         # A script that has loaded its own checkpoint has already decided which hyperparameters it keeps.
-        self._initial_schedules = self._copy_schedules() if driver.step == 0 else None
+        self._initial_schedules = self._schedules.copy() if driver.step == 0 else None
         self._advances: dict[bool, list[int]] = {}  # of each scheduler in a step, by whether that ends an epoch
         self._remember_start()
 
@@ -66,36 +63,30 @@ class LoopState:
 
     # --- schedules ---
 
-    def _copy_schedules(self) -> Schedules:
-        return copy_schedules(self._driver.schedulers, self._optimizers)
-
-    def _load_schedules(self, schedules: Schedules) -> None:
-        load_schedules(self._driver.schedulers, self._optimizers, schedules)
-
     def _scheduler_counts(self) -> list[int]:
-        return [getattr(unwrap_scheduler(scheduler), "last_epoch", 0) for scheduler in self._driver.schedulers]
+        return [getattr(unwrap_scheduler(scheduler), "last_epoch", 0) for scheduler in self._schedules.schedulers]
 
     def _remember_start(self) -> None:
         self._start_step = self._driver.step
-        self._start_schedules = self._copy_schedules()
+        self._start_schedules = self._schedules.copy()
         self._start_counts = self._scheduler_counts()
-        self._start_local_samples = self._driver.position.local_samples_read
+        self._start_local_samples = self._position.local_samples_read
 
     def begin_step(self) -> None:
         """Call before each step, once the script has run its code for the end of the previous one."""
         if self._driver.step == self._start_step + 1:
             counts = zip(self._scheduler_counts(), self._start_counts, strict=True)
-            self._advances[self._driver.position.index == 0] = [now - before for now, before in counts]
+            self._advances[self._position.index == 0] = [now - before for now, before in counts]
         self._remember_start()
 
     def _advance_schedulers(self) -> None:
-        ends_epoch = self._driver.position.index == 0
+        ends_epoch = self._position.index == 0
         advances = self._advances.get(ends_epoch)
         if advances is None and ends_epoch and self._advances:  # those that have not stepped yet do so now
             advances = [advance or 1 for advance in self._advances[False]]
         if advances is None:
             return
-        for index, wrapped in enumerate(self._driver.schedulers):
+        for index, wrapped in enumerate(self._schedules.schedulers):
             scheduler = unwrap_scheduler(wrapped)
             if isinstance(scheduler, ReduceLROnPlateau) or not hasattr(scheduler, "last_epoch"):
                 continue
@@ -119,10 +110,10 @@ class LoopState:
         if driver.step == self._start_step:
             state["progress"]["local_samples_read"] = self._start_local_samples
         else:
-            current = self._copy_schedules()
+            current = self._schedules.copy()
             self._advance_schedulers()
-            state["schedules"] = self._copy_schedules()
-            self._load_schedules(current)
+            state["schedules"] = self._schedules.copy()
+            self._schedules.load(current)
         if driver.ctx.rank == 0 or self.is_sharded or not self._hooks.has_one_model:
             state["model"] = self._model_state()
             state["optimizers"] = [_optimizer_state(optimizer) for optimizer in self._optimizers]
@@ -154,10 +145,10 @@ class LoopState:
             _load_optimizer_state(optimizer, saved)
 
         driver = self._driver
-        driver.dispatcher.loaded_weights.has_loaded_state = True
+        driver.dispatcher.loaded_weights.note_loaded_state()
         self._hooks.load_state_dict(state["strategy"])
         driver.load_state_dict(state["progress"])
-        driver.has_live_schedules = True
+        self._schedules.set_live(True)
         if self._scaler is not None and state["scaler"]:
             self._scaler.load_state_dict(state["scaler"])
         set_global_rng_state(state["random"])
@@ -167,7 +158,7 @@ class LoopState:
             schedules, changes = apply_changes(schedules, state["initial_schedules"], self._initial_schedules)
             if changes and driver.ctx.rank == 0:
                 logger.warning("The script has changed since the checkpoint, and these apply: %s", "; ".join(changes))
-        self._load_schedules(schedules)
+        self._schedules.load(schedules)
         self._remember_start()
 
 

@@ -18,7 +18,7 @@ from typing import Any
 from torch.amp.grad_scaler import GradScaler
 
 from geartrain.attach.checkpoints.loop_state import LoopState
-from geartrain.attach.step_driver import StepDriver, StepObserver
+from geartrain.attach.steps import StepDriver, StepObserver
 from geartrain.checkpoint.files import (
     checkpoint_path,
     find_last_valid_checkpoint,
@@ -129,7 +129,7 @@ class LoopCheckpointer(StepObserver):
         return self._options.parent is None
 
     def _on_any_worker(self, condition: bool) -> bool:
-        return any(self._driver.all_gather(condition))
+        return any(self._driver.workers.all_gather(condition))
 
     def _say(self, message: str, *args: object) -> None:
         if self._rank == 0:
@@ -159,7 +159,7 @@ class LoopCheckpointer(StepObserver):
                 number = self._lock_run_on_first_worker()
             except GeartrainError as raised:
                 error = raised
-        number = int(self._driver.all_gather(number)[0])
+        number = int(self._driver.workers.all_gather(number)[0])
         if number > 0:
             return self._resume if not isinstance(self._resume, bool) else run_folder(self._parent, number)
         if self._resume or not self._is_temporary:
@@ -186,7 +186,7 @@ class LoopCheckpointer(StepObserver):
     def _describe_run(self) -> dict[str, Any]:
         """Return what must not change when a run is resumed."""
         shards = self._driver.ctx.num_workers if self._state.is_sharded else 1
-        return {"strategy": str(self._driver.strategy), "batch": self._driver.plan.batch, "shards": shards}
+        return {"strategy": str(self._driver.strategy), "batch": self._driver.progress.plan.batch, "shards": shards}
 
     def _load_last_checkpoint(self, run: Path) -> None:
         step = self._last_complete_step(run)
@@ -224,13 +224,15 @@ class LoopCheckpointer(StepObserver):
         is_needed = self._rank == 0 or self._state.is_sharded
         last = latest_checkpoint(folder) if is_needed else None
         own_step = 0 if last is None else read_checkpoint_metadata(last).step
-        steps = self._driver.all_gather(own_step)
+        steps = self._driver.workers.all_gather(own_step)
         step = int(min(steps) if self._state.is_sharded else steps[0])
         if self._state.is_sharded:  # after a crash, workers may have saved different steps
             saved = list_checkpoints(folder)
             candidates = [int(path.name.removeprefix("step-")) for path in saved]
             while step > 0 and self._on_any_worker(step not in candidates):
-                step = int(min(self._driver.all_gather(max((each for each in candidates if each < step), default=0))))
+                step = int(
+                    min(self._driver.workers.all_gather(max((each for each in candidates if each < step), default=0)))
+                )
         if step == 0 and self._on_any_worker(is_needed and bool(list_checkpoints(folder))):
             _, problems = find_last_valid_checkpoint(folder)
             reason = problems[0] if problems else f"{str(run)!r} has checkpoints, but none is complete"

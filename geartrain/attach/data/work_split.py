@@ -27,6 +27,7 @@ class WorkPlan:
         loss_reduction: How the loop's loss combines the samples of a batch. None assumes a mean, and checks that.
         coupled_loss: True if the workers take whole batches, and False if the user accepts any split. None checks
             that the loss does not compare the samples of a batch.
+        is_under_library: Whether the loop is a library's, which has no `loss_reduction`.
     """
 
     batch: int | None = None
@@ -39,6 +40,7 @@ class WorkPlan:
     prefetch_steps: int = 0
     loss_reduction: LossReduction | None = None
     coupled_loss: bool | None = None
+    is_under_library: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,6 +108,14 @@ class BatchShare:
             own = [filler] * (2 if self.keeps_pairs else 1)
         repeats = math.ceil(self.min_samples / len(own))
         return Microbatch(samples=own * repeats, weight=weight, num_counted=len(indices))
+
+
+def gradient_factors(microbatches: Sequence[Microbatch]) -> list[float]:
+    """Return the factor of each one's gradients in a loop that averages the micro-batches' losses."""
+    weights = [microbatch.weight for microbatch in microbatches]
+    if len(set(weights)) == 1:
+        return [1.0] * len(weights)
+    return [weight * len(weights) / sum(weights) for weight in weights]
 
 
 def split_each_batch(batches: Sequence[Sequence[Any]], share: BatchShare) -> list[Microbatch]:

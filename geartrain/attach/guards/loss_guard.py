@@ -35,19 +35,17 @@ _UNDER_LIBRARY = _Remedies(
 
 
 class LossGuard:
-    """Examines the first losses of a loop. What its `WorkPlan` declares is not tested.
-
-    Attributes:
-        is_under_library: Whether the loop is a library's, which has no `loss_reduction`.
-        has_denominator: Whether the loop has given the number of items that its loss averages.
-    """
+    """Examines the first losses of a loop. What its `WorkPlan` declares is not tested."""
 
     def __init__(self, model: nn.Module, num_microbatches: int) -> None:
-        self.is_under_library = False
-        self.has_denominator = False
+        self._has_denominator = False
         self._check = LossCheck(model, num_microbatches)
         self._num_passes = 0
         self._warnings: set[str] = set()
+
+    def note_denominator(self) -> None:
+        """Call when the loop gives the number of items that its loss averages."""
+        self._has_denominator = True
 
     def observe(self, loss: Tensor, num_samples: int, plan: WorkPlan) -> None:
         """Call before the backward pass of a loss over `num_samples` samples.
@@ -58,11 +56,11 @@ class LossGuard:
         if self._num_passes == NUM_CHECKED_PASSES or loss.is_meta or plan.coupled_loss:
             return
         self._num_passes += 1
-        remedies = _UNDER_LIBRARY if self.is_under_library else _IN_OWN_LOOP
+        remedies = _UNDER_LIBRARY if plan.is_under_library else _IN_OWN_LOOP
 
-        if plan.loss_reduction is None and not self.has_denominator and self._check.is_sum(loss, num_samples):
+        if plan.loss_reduction is None and not self._has_denominator and self._check.is_sum(loss, num_samples):
             problem = "the loss seems to be a sum over the batch, but the job weights each worker's loss as a mean"
-            if not self.is_under_library:
+            if not plan.is_under_library:
                 raise StrategyError(f"{problem}.\n  {remedies.summed}")
             self._warn_once(f"{problem}; {remedies.summed}")
         if plan.coupled_loss is None and self._check.couples_samples(loss, num_samples):
@@ -70,7 +68,7 @@ class LossGuard:
                 "the loss compares the samples of a batch with each other, so dividing the batch would train another "
                 f"model.\n  {remedies.coupled}"
             )
-        if not self.has_denominator and self._check.has_varying_count(loss, num_samples):
+        if not self._has_denominator and self._check.has_varying_count(loss, num_samples):
             self._warn_once(f"{VARYING_COUNT}; {remedies.uncounted}")
 
     def _warn_once(self, message: str) -> None:

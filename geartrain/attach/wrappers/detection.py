@@ -25,6 +25,18 @@ from geartrain.core.model.local_shards import is_dtensor
 _AUTOGRAD_NODE_MARKER = "geartrain"
 
 
+def is_sharded(model: nn.Module) -> bool:
+    """Return whether each rank holds only a part of some parameters."""
+    return any(is_dtensor(parameter) for parameter in model.parameters())
+
+
+def is_only_fsdp(model: nn.Module) -> bool:
+    """Return whether `fully_shard` has sharded the model over a one-dimensional mesh, without tensor parallelism."""
+    parameters: list[Any] = [parameter for parameter in model.parameters() if is_dtensor(parameter)]
+    has_flat_mesh = all(parameter.device_mesh.ndim == 1 for parameter in parameters)
+    return has_flat_mesh and any(managed_by_fsdp(module) for module in model.modules())
+
+
 def check_model_not_distributed(model: nn.Module) -> None:
     """Raise `StrategyError` if something else already synchronizes the model's gradients or parameters."""
     wrapper_description = _find_parallel_wrapper_in_model(model) or _find_parallel_wrapper_around_model(model)

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.torch_compat import managed_by_fsdp
 from geartrain.core.context import Context
 from geartrain.core.hooks import StepHooks, TrainingLoop
 from geartrain.core.model.local_shards import LocalShards, as_dtensor_like, is_dtensor
@@ -52,13 +51,6 @@ def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) 
 def _is_fully_sharded(parameter: Any, replica_size: int) -> bool:
     spans_replica = is_dtensor(parameter) and parameter.device_mesh.size() == replica_size
     return spans_replica and not any(placement.is_replicate() for placement in parameter.placements)
-
-
-def is_only_fsdp(model: nn.Module) -> bool:
-    """Return whether `fully_shard` has sharded the model over a one-dimensional mesh, without tensor parallelism."""
-    parameters: list[Any] = [parameter for parameter in model.parameters() if is_dtensor(parameter)]
-    has_flat_mesh = all(parameter.device_mesh.ndim == 1 for parameter in parameters)
-    return has_flat_mesh and any(managed_by_fsdp(module) for module in model.modules())
 
 
 def attach_to_shards(strategy: Strategy, ctx: Context, loop: TrainingLoop) -> StepHooks:

@@ -34,7 +34,6 @@ from geartrain.core.options.user_part import UserPart
 from geartrain.core.pace import Pace
 from geartrain.core.strategy import OnLostWorker, Paper, Requirements, Roles
 from geartrain.core.task.optimizer_mode import has_eval_mode
-from geartrain.core.worker import Service
 from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.drift import DRIFT_LIMIT, DriftMonitor
@@ -47,13 +46,13 @@ from geartrain.strategies.local.fragment import (
 )
 from geartrain.strategies.local.offloaded_fragment import OffloadedFragment
 from geartrain.strategies.local.replica_guard import ReplicaGuard
-from geartrain.strategies.local.server_model import OuterModel
 from geartrain.strategies.local.slices import ParameterSlice, split_evenly
 from geartrain.strategies.local.unequal_steps import change_scale
 
 if TYPE_CHECKING:
     from geartrain.core.task.definition import Task
     from geartrain.core.task_worker import TaskWorker
+    from geartrain.core.worker import Service
 
 logger = logging.getLogger(__name__)
 
@@ -341,6 +340,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     def bind(self, ctx: Context, task: Task) -> TaskWorker | Service:
         if self.exchange == "server":
             from geartrain.comm.exchange.server_rank import bind_with_server
+            from geartrain.strategies.local.server_model import OuterModel
 
             create_optimizer = None if self.takes_the_mean else self.create_outer_optimizer
             model = OuterModel(create_optimizer, is_elementwise=not isinstance(self.outer_optimizer, UserPart))

@@ -12,8 +12,16 @@ from functools import partial
 from typing import Any
 
 from geartrain.attach.data.batch_source import BatchSource, StepSamples, order_checksum
-from geartrain.attach.data.work_split import BatchShare, LossReduction, Microbatch, WorkPlan, split_each_batch
-from geartrain.attach.step_driver import EPOCHS_KEY, StepDriver
+from geartrain.attach.data.work_split import (
+    BatchShare,
+    LossReduction,
+    Microbatch,
+    WorkPlan,
+    gradient_factors,
+    split_each_batch,
+)
+from geartrain.attach.progress import StepWork
+from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
@@ -50,7 +58,8 @@ class ShardedLoader:
 
     Args:
         split: One of the functions of `work_split`.
-        unit, max_share, loss_reduction, coupled_loss: See `WorkPlan`. A summed loss needs the default `split`.
+        unit, max_share, loss_reduction, coupled_loss, is_under_library: See `WorkPlan`. A summed loss needs the default
+            `split`.
         local: Whether each node has its own dataset.
     """
 
@@ -65,13 +74,15 @@ class ShardedLoader:
         local: bool = False,
         loss_reduction: LossReduction | None = None,
         coupled_loss: bool | None = None,
+        is_under_library: bool = False,
     ) -> None:
         self._source = source
         self._driver = driver
         self._split = split
         self._is_local = local
         self._is_loss_summed = loss_reduction == "sum"
-        self._position = driver.position
+        self._progress = driver.progress
+        self._position = driver.progress.position
         self._unfinished_epoch: int | None = None
         self._num_empty_passes = 0
         self._num_remaining_epochs = 0
@@ -92,10 +103,10 @@ class ShardedLoader:
             prefetch_steps=source.prefetch_batches,
             loss_reduction=loss_reduction,
             coupled_loss=coupled_loss,
+            is_under_library=is_under_library,
         )
-        driver.set_plan(plan)
-        driver.generators = source.generators
-        driver.on_close = source.stop_workers
+        driver.set_plan(plan, stop_loading=source.stop_workers)
+        self._position.use_generators(source.generators)
         if source.prepared is not None:
             from geartrain.attach.data.accelerate_resume import redirect_skipping
 
@@ -108,7 +119,7 @@ class ShardedLoader:
 
     def __len__(self) -> int:
         if self._is_local:
-            total = self._driver.total_local_samples
+            total = self._driver.provider.total_local_samples
             if not total:
                 raise TypeError("with local data, the length of an epoch is known only once this node has joined")
             return self._num_local_steps(total) * self._source.batches_per_step
@@ -125,7 +136,7 @@ class ShardedLoader:
         """Yield each micro-batch, and whether it is the last of the epoch."""
         for step in self.steps():
             for index, batch in enumerate(step.batches):
-                self._driver.dispatcher.scale_gradients(step.factors[index])
+                self._driver.dispatcher.backward.scale_gradients(step.factors[index])
                 yield batch, step.ends_epoch and index == len(step.batches) - 1
 
     def _iterate_for_accelerate(self, prepared: Any) -> Iterator[Any]:
@@ -147,15 +158,14 @@ class ShardedLoader:
         position = self._position
         remaining = epochs[bisect_left(epochs, position.epoch) :]
         if remaining and remaining[0] > position.epoch:
-            position.epoch = remaining[0]
-            position.index = 0
+            position.move_to(remaining[0], 0)
         self._num_remaining_epochs = len(remaining)
         self._set_length()
         if not remaining:  # such as range(4, 4), in a script that resumes after its last epoch
             return
 
         def has_epoch() -> bool:
-            _, stop, _ = driver.follow_setting(EPOCHS_KEY, (epochs.start, epochs.stop, epochs.step))
+            _, stop, _ = driver.provider.follow_setting(EPOCHS_KEY, (epochs.start, epochs.stop, epochs.step))
             return bool(position.epoch < stop)
 
         while has_epoch():
@@ -163,20 +173,20 @@ class ShardedLoader:
                 return
             epoch = position.epoch
             if position.index > 0:
-                driver.enter_running_epoch()
-            driver.dispatcher.has_batch = False  # the script may have peeked at one
+                self._progress.schedules.enter_running_epoch()
+            driver.dispatcher.guard.forget_batch()  # the script may have peeked at one
             yield epoch
             driver.end_step_if_taken()
-            if not driver.has_ended:
+            if not self._progress.has_ended:
                 self._skip_rest_of_epoch(epoch)
             if position.epoch == epoch + 1:
-                position.epoch = epoch + epochs.step
+                position.move_to(epoch + epochs.step, position.index)
 
     def _set_length(self) -> None:
-        driver = self._driver
-        if driver.plan.steps_per_epoch is not None:
-            num_steps = self._num_remaining_epochs * driver.plan.steps_per_epoch - self._position.index
-            driver.set_length(driver.step + max(0, num_steps))
+        steps_per_epoch = self._progress.plan.steps_per_epoch
+        if steps_per_epoch is not None:
+            num_steps = self._num_remaining_epochs * steps_per_epoch - self._position.index
+            self._driver.provider.set_length(self._progress.step + max(0, num_steps))
 
     @property
     def _may_still_skip(self) -> bool:
@@ -200,8 +210,8 @@ class ShardedLoader:
                 "  load the optimizer's state before job.epochs, or save and load job.state_dict() instead of skipping"
             )
         counts = [num_optimizer_steps(optimizer) or 0 for optimizer in driver.dispatcher.optimizers]
-        driver.step = min(counts) or driver.step + index
-        position.index = index
+        self._progress.move_to(min(counts) or driver.step + index)
+        position.move_to(position.epoch, index)
         if self._num_remaining_epochs:
             self._set_length()
 
@@ -217,51 +227,62 @@ class ShardedLoader:
         driver = self._driver
         position = self._position
         driver.end_step_if_taken()
-        if driver.has_ended:
+        if self._progress.has_ended:
             self._count_empty_pass()
             return
         self._skip_rest_of_epoch(self._unfinished_epoch)
-        share = driver.begin_step()
+        driver.begin_step()  # this may move the position
         epoch = position.epoch
-        reader = None
-        while share is not None and position.epoch == epoch:
+        reader: _Reader | None = None
+
+        def load(share: BatchShare) -> tuple[StepWork, LoadedStep]:
+            nonlocal reader
             if self._is_local:
-                samples, microbatches, batches = self._read_local_step(share)
-            else:
-                if reader is None or reader.index > position.index:
-                    reader = self._open_epoch()
-                if reader.index < position.index:
-                    reader.skip_to(position.index)
-                    driver.dispatcher.restart_timer()
-                samples, microbatches, batches = reader.read(share)
-                if reader.has_waited_for_workers:
-                    driver.dispatcher.restart_timer()
-                driver.check_same_data(self._source.checksum(samples))
-            ends_epoch = samples.next_order is not None
-            num_job_samples = share.batch if self._is_local else sum(len(batch) for batch in samples.batches)
-            factors = driver.assign(microbatches, num_job_samples)
-            if self._is_loss_summed:
-                factors = self._factors_for_sums(factors, samples, microbatches)
-            driver.on_step_end = partial(self._advance, samples)
-            ticket = driver.num_ended_steps
-            driver.dispatcher.has_batch = True
-            driver.dispatcher.on_batch(is_last=ends_epoch)
-            yield LoadedStep(
-                epoch=epoch,
-                index=position.index,
-                ends_epoch=ends_epoch,
-                batches=batches,
-                factors=factors,
-                microbatches=microbatches,
-                num_job_samples=num_job_samples,
-                accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,
-            )
-            driver.end_iteration(ticket, ends_epoch=ends_epoch)
-            if ends_epoch:
-                return
-            share = driver.begin_step()
-        self._unfinished_epoch = None
-        driver.hold_schedules()
+                return self._describe_step(share, *self._read_local_step(share))
+            if reader is None or reader.index > position.index:
+                reader = self._open_epoch()
+            return self._describe_step(share, *self._read_step(reader, share))
+
+        step = None
+        for step in driver.iterate(load, lambda: position.epoch == epoch):
+            yield step
+        if step is None or not step.ends_epoch:  # the job has ended, or has moved to another epoch
+            self._unfinished_epoch = None
+            self._progress.schedules.hold()
+
+    def _read_step(self, reader: _Reader, share: BatchShare) -> _ReadStep:
+        if reader.index < self._position.index:
+            reader.skip_to(self._position.index)
+            self._driver.dispatcher.restart_timer()
+        step = reader.read(share)
+        if reader.has_waited_for_workers:
+            self._driver.dispatcher.restart_timer()
+        return step
+
+    def _describe_step(
+        self, share: BatchShare, samples: StepSamples, microbatches: list[Microbatch], batches: list[Any]
+    ) -> tuple[StepWork, LoadedStep]:
+        work = StepWork(
+            microbatches=microbatches,
+            num_job_samples=share.batch if self._is_local else sum(len(batch) for batch in samples.batches),
+            checksum=None if self._is_local else self._source.checksum(samples),
+            ends_epoch=samples.next_order is not None,
+            on_end=partial(self._advance, samples),
+        )
+        factors = gradient_factors(microbatches)
+        if self._is_loss_summed:
+            factors = self._factors_for_sums(factors, samples, microbatches)
+        step = LoadedStep(
+            epoch=self._position.epoch,
+            index=self._position.index,
+            ends_epoch=work.ends_epoch,
+            batches=batches,
+            factors=factors,
+            microbatches=microbatches,
+            num_job_samples=work.num_job_samples,
+            accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,
+        )
+        return work, step
 
     def _factors_for_sums(self, factors: list[float], step: StepSamples, microbatches: list[Microbatch]) -> list[float]:
         """Scale each micro-batch's sum to an estimate of its global batch's sum, which strategies can average."""
@@ -282,8 +303,8 @@ class ShardedLoader:
     def _open_epoch(self) -> _Reader:
         position = self._position
         is_first = self._driver.step <= position.index
-        if self._driver.is_alone and position.index == 0 and not position.is_restored:
-            position.order = self._source.current_order()
+        if self._driver.workers.is_alone and position.index == 0 and not position.is_restored:
+            position.settle_order(self._source.current_order(), self._progress.step)
             steps = self._source.read_epoch(position.epoch, None, is_first=is_first)
         else:
             steps = self._source.read_epoch(position.epoch, position.order, is_first=is_first)
@@ -298,7 +319,7 @@ class ShardedLoader:
 
     def _advance(self, samples: StepSamples) -> None:
         if samples.next_order is None:
-            self._position.index += 1
+            self._position.move_to(self._position.epoch, self._position.index + 1)
             self._unfinished_epoch = self._position.epoch
         else:
             self._position.start_next_epoch(samples.next_order)
@@ -309,12 +330,13 @@ class ShardedLoader:
     def _num_local_steps(self, total_samples: int) -> int:
         return math.ceil(total_samples / (self._source.batch_size * self._source.batches_per_step))
 
-    def _read_local_step(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
+    def _read_local_step(self, share: BatchShare) -> _ReadStep:
         if self._local_reader is None:
             items = self._endless_local_samples()
             self._local_reader = _Reader(self._source, items, self._take_local_step, self._driver.planned_share)
         samples, microbatches, batches = self._local_reader.read(share)
-        self._position.local_samples_read += sum(len(batch) for batch in samples.batches)
+        num_read = sum(len(batch) for batch in samples.batches)
+        self._position.move_in_local_data(self._position.local_samples_read + num_read)
         if self._position.index + 1 >= self._num_local_steps(share.total_local_samples):
             samples = replace(samples, next_order=self._position.order)
         return samples, microbatches, batches
@@ -333,8 +355,8 @@ class ShardedLoader:
         count = 1
         if self._split is split_each_batch:
             count = self._source.batches_per_step
-        elif self._driver.plan.unit > 1:
-            count = math.ceil(size / self._driver.plan.unit)
+        elif self._progress.plan.unit > 1:
+            count = math.ceil(size / self._progress.plan.unit)
         batches: list[Sequence[Any]] = [list(itertools.islice(samples, math.ceil(size / count))) for _ in range(count)]
         # The exact fraction, since a share is rounded to whole samples.
         fraction = len(self._source.dataset) / share.total_local_samples
@@ -344,6 +366,7 @@ class ShardedLoader:
 
 
 _TakenStep = tuple[StepSamples, list[Microbatch]]
+_ReadStep = tuple[StepSamples, list[Microbatch], list[Any]]  # with the collated micro-batches
 
 
 class _Reader:
@@ -381,7 +404,7 @@ class _Reader:
         self.index = index
         self._requested = None
 
-    def read(self, share: BatchShare) -> tuple[StepSamples, list[Microbatch], list[Any]]:
+    def read(self, share: BatchShare) -> _ReadStep:
         has_other_share = self._requested is None or (len(self._requested) > 0 and self._requested[0] != share)
         is_restart = has_other_share and not self._source.is_stream
         self.has_waited_for_workers = self._source.loader.num_workers > 0 and (is_restart or self.index == 0)

@@ -1,0 +1,514 @@
+"""Calls a strategy's `StepHooks` from the body of a user's loop, which PyTorch's hooks report.
+
+    the loop calls       the dispatcher runs   the phase becomes   the strategy gets
+    loss.backward()      begin_backward        BACKWARD            on_grad_ready
+    the last backward    _sync_gradients       SYNCING, SYNCED     after_backward
+    optimizer.step()     begin_update          UPDATING            before_step
+                         end_update            BETWEEN_STEPS       after_step
+
+We wait for synchronized gradients at the end of backward rather than in `begin_update`, because gradient clipping runs
+between the two and must see them. `begin_update` only synchronizes if no backward pass did.
+
+With several optimizers, the strategy's step lasts until each has stepped, or until the loop asks for its next batch.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Literal
+
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from geartrain.attach.backward_hooks import BackwardHooks
+from geartrain.attach.choice import ChoosesStrategy
+from geartrain.attach.guards.misuse import MisuseGuard
+from geartrain.attach.loaded_weights import LoadedWeights
+from geartrain.attach.optimizer_hooks import Closure, OptimizerHooks
+from geartrain.attach.registry import ATTACHED_LOOPS
+from geartrain.attach.scaler import LossScaling
+from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
+from geartrain.core.context import Context
+from geartrain.core.gradients.backward import match_parameter_strides
+from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.hooks import StepHooks, TrainingLoop
+from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper
+from geartrain.core.strategy_metrics import checked_metrics
+from geartrain.core.sync.batch_weights import ValidatedBatchWeight
+
+if TYPE_CHECKING:
+    from geartrain.attach.look_ahead import LookAheadLoop
+    from geartrain.common.torch_compat.loop_calls import ClipCall
+
+
+class Phase(enum.Enum):
+    """Where a loop is in its step. An exception leaves the phase in which it was raised.
+
+    Attributes:
+        BETWEEN_STEPS: It has no gradients for its next update yet.
+        BACKWARD: It has gradients that the strategy has not synchronized.
+        SYNCING: The strategy is synchronizing them.
+        SYNCED: They are final, and an optimizer has yet to step.
+        UPDATING: An optimizer or the strategy is changing the weights. A closure may run backward meanwhile.
+        SYNCING_IN_CLOSURE: The strategy is synchronizing the gradients of such a closure.
+    """
+
+    BETWEEN_STEPS = enum.auto()
+    BACKWARD = enum.auto()
+    SYNCING = enum.auto()
+    SYNCED = enum.auto()
+    UPDATING = enum.auto()
+    SYNCING_IN_CLOSURE = enum.auto()
+
+
+class LoopObserver:
+    """What the body of a loop does, for `HookDispatcher.add_observer`. The defaults do nothing."""
+
+    def on_loss(self, loss: Tensor) -> None:
+        """Called before the backward pass of `loss`."""
+
+    def on_clip(self, limit: str) -> None:
+        """Called with a description of a limit at which the loop clips, such as "norm 1"."""
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Called before each of the loop's optimizers steps, even if a scaler skips the update."""
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """Called after that, and before the strategy ends its step."""
+
+
+class HookDispatcher:
+    """Follows the `Phase` of a user's loop, and calls the strategy's `StepHooks` at the right points.
+
+    Args:
+        loop: The training loop, with its unwrapped optimizer.
+        ctx: This rank's context, used to mark steps in the run record.
+        last_backward, scaler: See `attach`.
+
+    Attributes:
+        strategy_loop: The loop to pass to the strategy, with an optimizer that it may step at any time.
+        step_hooks: The hooks to call. Set by `register_hooks`.
+        loaded_weights: Tells them if the loop loads weights. Set by `register_hooks`.
+        optimizers: The loop's optimizers, unwrapped.
+        assigned_weight: This worker's batch weight, if the job divides the batches.
+        has_stepped: Whether an optimizer has stepped since `begin_iteration`.
+        num_steps: The steps that the strategy has taken with gradients.
+        stopwatch: Has the time of a timed iteration, without that in the strategy.
+        look_ahead: Follows the loop if the strategy looks ahead.
+    """
+
+    step_hooks: StepHooks
+    loaded_weights: LoadedWeights
+
+    def __init__(
+        self,
+        loop: TrainingLoop,
+        ctx: Context,
+        last_backward: Callable[[], bool] | None = None,
+        scaler: GradScaler | None = None,
+    ) -> None:
+        self._loop = loop
+        self._ctx = ctx
+        self._parameters = trainable_parameters(loop.model)
+        self.optimizers = separate_optimizers(loop.optimizer)
+        self.thread = threading.current_thread()
+
+        self.guard = MisuseGuard(loop, ctx, lambda: self._marked_step)
+        self.backward = BackwardHooks(self, self.guard, self._parameters, loop.num_microbatches, last_backward)
+        self.scaling = LossScaling(scaler, self._parameters, is_elastic=ctx.node_role.is_elastic)
+        self._optimizer_hooks = OptimizerHooks(self, self.guard, loop.optimizer)
+        self.look_ahead: LookAheadLoop | None = None
+        self._observers: list[LoopObserver] = []
+        self.strategy_loop = replace(
+            loop,
+            optimizer=OptimizerWrapper(loop.optimizer, self._optimizer_hooks.step_for_strategy),
+            batch_weight=lambda: loop.batch_weight() if self.assigned_weight is None else self.assigned_weight,
+            recompute_gradients=self._recompute_gradients,
+            loss_scale=self.scaling.strategy_scale,
+            on_hooks_changed=self._follow_look_ahead,
+        )
+
+        self.phase = Phase.BETWEEN_STEPS
+        self._num_step_syncs = 0  # in the strategy's current step
+        self._stepped_optimizers: set[Optimizer] = set()  # in that step
+        self.assigned_weight: float | None = None
+        self.has_stepped = False
+        self.stopwatch = ctx.stopwatch()
+
+        self._has_trained = False  # whether the loop has ever computed gradients
+        self.num_steps = 0
+        self._num_updates = 0
+        self._final_step: int | None = None  # the value of `num_steps` at the end of the training
+        self._marks_steps = ctx not in ATTACHED_LOOPS  # of several attached loops on one rank, the first does
+        self._marked_step = 0
+
+    def register_hooks(self, step_hooks: StepHooks, user_optimizers: Sequence[Optimizer]) -> None:
+        """Register all hooks. `user_optimizers` are the loop's optimizers, or a library's wrappers around them."""
+        self.step_hooks = step_hooks
+        self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
+        self.guard.watch(step_hooks)
+        self.scaling.add_wrappers(user_optimizers)
+        self.backward.register()
+        self._optimizer_hooks.register(step_hooks)
+        owned_objects: list[object] = [*self.optimizers, *user_optimizers, *self._parameters]
+        if self._marks_steps:
+            owned_objects.append(self._ctx)
+        ATTACHED_LOOPS.register(self, owned_objects)
+        self._follow_look_ahead()
+        self._mark_step("begin")
+
+    def add_observer(self, observer: LoopObserver) -> None:
+        """Report to `observer` from now on."""
+        self._observers.append(observer)
+        ATTACHED_LOOPS.observe_calls()
+
+    def _follow_look_ahead(self) -> None:
+        self._remove_look_ahead()
+        if self.step_hooks.look_ahead is not None:
+            from geartrain.attach.look_ahead import LookAheadLoop
+
+            self.look_ahead = LookAheadLoop(self.step_hooks.look_ahead, self._loop.model, self.optimizers)
+            ATTACHED_LOOPS.observe_calls()
+
+    def _remove_look_ahead(self) -> None:
+        if self.look_ahead is not None:
+            self.look_ahead.remove()
+        self.look_ahead = None
+
+    def _rule_out_look_ahead(self) -> None:
+        if isinstance(self.step_hooks, ChoosesStrategy):
+            self.step_hooks.allows_look_ahead = False
+
+    # --- where the loop is ---
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether the loop is between a step's first backward pass and the end of its update, or in an extra update."""
+        return self.phase is not Phase.BETWEEN_STEPS or self._is_in_extra_update
+
+    @property
+    def _is_in_extra_update(self) -> bool:
+        return self.look_ahead is not None and self.look_ahead.hooks.is_updating
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether the strategy is synchronizing gradients right now."""
+        return self.phase in (Phase.SYNCING, Phase.SYNCING_IN_CLOSURE)
+
+    @property
+    def is_updating(self) -> bool:
+        """Whether the weights may be between their old and their new values."""
+        return self.phase in (Phase.UPDATING, Phase.SYNCING_IN_CLOSURE)
+
+    @property
+    def has_synced(self) -> bool:
+        """Whether the strategy has all the gradients that the loop has computed in this step, and there are some."""
+        return self._num_step_syncs > 0 and not self.has_unsynced_gradients
+
+    @property
+    def has_unsynced_gradients(self) -> bool:
+        """Whether the loop has run some of a step's backward passes, but not the last."""
+        return self.backward.num_passes > 0
+
+    @property
+    def has_user_batch_weight(self) -> bool:
+        """Whether `attach` has got a `batch_weight`."""
+        return isinstance(self._loop.batch_weight, ValidatedBatchWeight)
+
+    def _return_to_loop(self) -> None:
+        """Enter the phase in which the loop goes on after an update, or after a step without one."""
+        if self.has_unsynced_gradients:
+            self.phase = Phase.BACKWARD
+        else:
+            self.phase = Phase.SYNCED if self._num_step_syncs else Phase.BETWEEN_STEPS
+
+    # --- backward ---
+
+    def on_loss(self, loss: Tensor) -> None:
+        for observer in self._observers:
+            observer.on_loss(loss)
+
+    def begin_backward(self) -> None:
+        self.guard.before_backward()
+        if not self.is_updating:
+            self.phase = Phase.BACKWARD
+        self._has_trained = True
+        self.scaling.follow_scale(self.step_hooks, self.loaded_weights)
+
+    def on_gradient(self, parameter: nn.Parameter, *, last: bool) -> None:
+        if not self.scaling.unscales_gradients:
+            self.step_hooks.on_grad_ready(parameter, last=last)
+
+    def end_backward(self, *, last: bool) -> None:
+        if self.look_ahead is not None:
+            self.look_ahead.on_backward_end()
+        if last:
+            self._sync_gradients()
+
+    def _sync_pending_gradients(self) -> None:
+        """Synchronize the gradients of this step, unless the end of backward has done so."""
+        # Some loops step once before the first backward for the sake of an LR scheduler. That is not a training step
+        # unless gradients exist: `torch.autograd.grad` produces them without firing a hook.
+        self._has_trained = self._has_trained or any(parameter.grad is not None for parameter in self._parameters)
+        # The loop may step after fewer backward passes than announced, or after one that reached no parameter.
+        if self._has_trained and not self.has_synced:
+            self.guard.check_in_iteration()
+            self._sync_gradients()
+
+    def _sync_gradients(self) -> None:
+        if self._stepped_optimizers:
+            self.guard.on_sync_between_optimizers()
+        if self._num_step_syncs:
+            self._rule_out_look_ahead()
+            self.guard.on_extra_sync(is_announced=self.backward.is_last)
+        self.backward.restart_count()
+        self._num_step_syncs += 1
+        self.scaling.follow_scale(self.step_hooks, self.loaded_weights)  # backward may have reached no parameter
+        if self.look_ahead is not None:
+            self.look_ahead.before_sync(is_last=self.num_steps + 1 == self._final_step)
+
+        self.phase = Phase.SYNCING_IN_CLOSURE if self.is_updating else Phase.SYNCING
+        with self.stopwatch.paused(), self.scaling.strategy_gradients():
+            self.step_hooks.after_backward()
+        self.phase = Phase.UPDATING if self.is_updating else Phase.SYNCED
+
+        if not self.step_hooks.owns_step:  # a step hook would be too early for the gradients of a closure
+            for optimizer in self.optimizers:
+                match_parameter_strides(optimizer)
+        if self.look_ahead is not None:
+            # What counts is the mean in `.grad`, and not whether this step's gradients have overflowed.
+            self.scaling.set_overflow(self.look_ahead.skips_update)
+            self.look_ahead.after_sync(self.scaling.loop_scale())
+        self.guard.after_sync()
+
+    def _recompute_gradients(self) -> None:
+        """Recompute this step's gradients by rerunning the closure passed to `optimizer.step()`."""
+        closure = self._optimizer_hooks.closure
+        if closure is None:
+            raise self.guard.error(
+                "the strategy recomputes the gradients of a step at other weights, which needs a closure.\n"
+                "  call `optimizer.step(closure)`, where closure() clears the gradients, computes the loss, "
+                "calls backward() and returns the loss"
+            )
+        with self.backward.ignoring(), torch.enable_grad():
+            closure()
+
+    # --- between backward and the update ---
+
+    def clipping(self, call: ClipCall) -> AbstractContextManager[None]:
+        """Return the context in which the loop clips gradients."""
+        if call.limit < math.inf:  # otherwise it only measures the norm
+            for observer in self._observers:
+                observer.on_clip(str(call))
+        return nullcontext() if self.look_ahead is None else self.look_ahead.clipping(call)
+
+    @property
+    def scaler_view(self) -> Optimizer | None:
+        return self._optimizer_hooks.scaler_view
+
+    def on_loss_scaled(self, scaler: GradScaler) -> None:
+        if not self._has_trained:
+            self.scaling.assume_scaler(scaler)
+
+    def unscaling(self, optimizer: Optimizer) -> AbstractContextManager[None]:
+        """Return the context in which a scaler unscales the gradients."""
+        self._sync_pending_gradients()
+        self.scaling.show_overflow(optimizer)
+        return nullcontext() if self.look_ahead is None else self.look_ahead.unscaling()
+
+    def step_with_scaler(self, scaler: GradScaler, optimizer: Optimizer, scaler_step: Callable[[], Any]) -> Any:
+        """Run `scaler_step`. If it skips the update, the strategy still takes its step, as it does in a task."""
+        self.scaling.confirm_scaler(scaler)
+        self._sync_pending_gradients()
+        self.scaling.show_overflow(optimizer)
+        num_updates = self._num_updates
+        result = scaler_step()
+        if self._num_updates == num_updates:
+            optimizer.zero_grad(set_to_none=False)  # keeps the overflow out of the strategy's state
+            self.begin_update(optimizer, has_closure=False)
+            if self.step_hooks.owns_step and self.step_hooks.sums_gradients:  # all must apply the sum of the others
+                self.step_hooks.step(self._optimizer_hooks.step_for_strategy)
+            elif self.step_hooks.owns_step:
+                self.step_hooks.step(lambda: None)
+            self.end_update(optimizer)
+        return result
+
+    # --- the update ---
+
+    def begin_update(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        self.guard.check_batch()
+        self.guard.check_trained_parameters(optimizer)
+        if not has_closure:  # with one, backward runs inside step()
+            self._sync_pending_gradients()
+        self.guard.check_no_manual_sync()
+        self.scaling.skip_update_after_overflow(optimizer)
+        if (self._has_trained or has_closure) and not self._stepped_optimizers:
+            self.loaded_weights.notify_strategy()
+            self.step_hooks.before_step()
+        for observer in self._observers:
+            observer.before_update(optimizer)
+        self.phase = Phase.UPDATING
+
+    def prepare_update(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        self.guard.before_optimizer_step(has_closure=closure is not None)
+        return closure if self.look_ahead is None else self.look_ahead.before_optimizer_step(optimizer, closure)
+
+    def check_update(self, optimizer: Optimizer) -> None:
+        has_mean_in_flight = self.look_ahead is not None and self.look_ahead.hooks.in_flight is not None
+        is_exchanging = has_mean_in_flight and self._ctx.node_role.is_elastic
+        self.guard.after_optimizer_step(optimizer, has_trained=self._has_trained, is_exchanging=is_exchanging)
+
+    def end_update(self, optimizer: Optimizer) -> None:
+        if self.look_ahead is not None:
+            self.look_ahead.after_optimizer_step(optimizer)
+        for observer in self._observers:
+            observer.after_update(optimizer)
+        self._num_updates += 1
+        self.has_stepped = self._has_trained
+        self._stepped_optimizers.add(optimizer)
+        if len(self._stepped_optimizers) == len(self.optimizers):
+            self._end_strategy_step()
+        self._return_to_loop()
+
+    def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Raise `RunError` if another optimizer updates our parameters, unless the attached one is calling it."""
+        if not self._optimizer_hooks.is_stepping and not self._is_in_extra_update:
+            raise self.guard.error(
+                f"a second optimizer ({type(optimizer).__name__}) updates the model without being attached.\n"
+                "  pass all optimizers: attach(model, [first, second])"
+            )
+
+    def _end_strategy_step(self) -> None:
+        if self._has_trained and len(self._stepped_optimizers) < len(self.optimizers):  # they take turns
+            self._rule_out_look_ahead()
+        self._stepped_optimizers.clear()
+        self._num_step_syncs = 0
+        self.scaling.set_overflow(False)
+        if self._has_trained:
+            if self.look_ahead is not None:
+                self.look_ahead.end_step(is_auto=isinstance(self.step_hooks, ChoosesStrategy))
+            with self.stopwatch.paused():
+                self.step_hooks.after_step()
+            self.loaded_weights.after_step()
+            self.num_steps += 1
+        self.scaling.forget_assumed_scaler()
+        self._mark_next_step()
+        if self.step_hooks.pace is not None:
+            self.step_hooks.pace.end_step()
+
+    def _end_step_of_some_optimizers(self) -> None:
+        if self._stepped_optimizers:
+            self._end_strategy_step()
+            self._return_to_loop()
+
+    def _mark_step(self, phase: Literal["begin", "end"], **values: float) -> None:
+        if self._marks_steps:
+            self._ctx.mark_step(self._marked_step, phase, **values)
+
+    def _mark_next_step(self) -> None:
+        self._mark_step("end", **checked_metrics(self.step_hooks.step_metrics()))
+        self._marked_step += 1
+        self._mark_step("begin")
+
+    # --- what the job calls around the loop's body ---
+
+    def set_remaining_steps(self, count: int) -> None:
+        """Say how many more steps the loop will take."""
+        self._final_step = self.num_steps + count
+        if isinstance(self.step_hooks, ChoosesStrategy):
+            self.step_hooks.set_remaining_steps(count)
+
+    def use_shared_order(self) -> None:
+        """Tell a strategy that chooses its exchange that the workers divide one dataset."""
+        if isinstance(self.step_hooks, ChoosesStrategy):
+            self.step_hooks.use_shared_order()
+
+    def begin_iteration(self, *, is_timed: bool) -> None:
+        """Call before the loop loads the data of a step."""
+        self.guard.begin_iteration()
+        self.has_stepped = False
+        self.stopwatch = self._ctx.stopwatch(self._parameters[0].device)
+        if is_timed:
+            self.stopwatch.start()
+
+    def restart_timer(self) -> None:
+        """Do not count this iteration's time so far, which says nothing about the worker's speed."""
+        if self.stopwatch.is_running:
+            self.stopwatch.start()
+
+    def assign_weight(self, weight: float) -> None:
+        """Give this worker's gradients this weight in the job's, from now on."""
+        self.assigned_weight = weight
+
+    def on_batch(self, *, is_last: bool = False, is_from_loader: bool = False) -> None:
+        """Call when the loop gets a batch, with whether an evaluation or the end of an epoch follows its step."""
+        self.guard.on_batch(is_from_loader=is_from_loader)
+        if self.look_ahead is not None:
+            self.look_ahead.on_batch(is_last=is_last)
+
+    def skip_step(self) -> None:
+        """Pass over a step for which the strategy's `Pace` leaves no time."""
+        self.step_hooks.skip_step(lambda: None)
+        self.loaded_weights.after_step()  # a delayed result may have been merged
+        self._mark_next_step()
+
+    def skip_batch(self) -> None:
+        """End an iteration of an elastic job in which the loop has taken no optimizer step, as after `continue`."""
+        has_gradients = self.has_synced or self.has_unsynced_gradients
+        if self.has_synced:
+            self.guard.reject_accumulation()
+        elif self.has_unsynced_gradients:  # the loop keeps these for its next step
+            if self.look_ahead is not None:
+                self.look_ahead.hooks.expect_pause()
+            self._sync_gradients()
+        if has_gradients and self.step_hooks.has_one_model:
+            if self.look_ahead is not None:
+                self.look_ahead.end_step_without_update()
+            self._mark_next_step()
+        else:
+            self.skip_step()
+            if self.step_hooks.has_one_model:  # they are the other nodes' now
+                self._loop.optimizer.zero_grad(set_to_none=True)
+        self._num_step_syncs = 0
+        self.scaling.set_overflow(False)
+        self._return_to_loop()
+
+    def end_iteration(self) -> None:
+        """Complete what the loop has left open in this step."""
+        self.stopwatch.cancel()
+        if self.has_unsynced_gradients:  # the loop carries gradients into a step whose weights may differ
+            self._sync_gradients()
+        self._end_step_of_some_optimizers()
+        self.backward.scale_gradients(1.0)
+        self.guard.end_iteration()
+
+    def apply_last_mean(self) -> None:
+        """If the strategy looks ahead, bring the weights up to date. Call on all workers."""
+        if self.look_ahead is not None:
+            self.look_ahead.apply_last_mean()
+
+    def finish(self) -> None:
+        """Run the strategy's last exchanges."""
+        self._end_step_of_some_optimizers()
+        self.loaded_weights.notify_strategy()
+        pace = self.step_hooks.pace
+        # After a `break`, skip as far as any worker can have, so that all have their last round after the same step.
+        while pace is not None and not pace.is_step_required:
+            self.skip_step()
+        self.apply_last_mean()
+        self.step_hooks.finish()
+
+    def close(self) -> None:
+        """Remove all hooks and unregister the loop."""
+        self.backward.remove()
+        self._optimizer_hooks.remove()
+        self.guard.remove()
+        self._remove_look_ahead()
+        ATTACHED_LOOPS.unregister(self)

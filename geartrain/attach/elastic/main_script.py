@@ -1,0 +1,104 @@
+"""What only the main node's script decides: its settings, the order of each epoch, and whether the training goes on."""
+
+from __future__ import annotations
+
+import base64
+import math
+import zlib
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.attach.data.batch_source import order_checksum
+from geartrain.attach.progress import Progress
+from geartrain.core.elastic import ElasticNode
+
+_EVALUATION_KEY = "evaluation"
+_STOP = "stop"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evaluation:
+    """When a library evaluates within an epoch, after which it may stop early."""
+
+    every_steps: int
+    restarts_each_epoch: bool
+
+
+class MainScript:
+    """Tells the other nodes of those decisions on the main node, and follows them on the others.
+
+    Attributes:
+        settings: This script's own; see `JobSpec`.
+    """
+
+    def __init__(self, node: ElasticNode, progress: Progress) -> None:
+        self._node = node
+        self._progress = progress
+        self.settings: dict[str, Any] = {}
+
+    def share_setting(self, name: str, value: Any) -> None:
+        """See `StepProvider`."""
+        self.settings[name] = value
+
+    def follow_setting(self, name: str, own: Any) -> Any:
+        """See `StepProvider`."""
+        if self._node.is_main or self._node.record is None:
+            return own
+        return self._node.record.spec.settings.get(name, own)
+
+    def set_evaluation(self, evaluation: Evaluation) -> None:
+        """Let the nodes meet after each such evaluation."""
+        self.share_setting(_EVALUATION_KEY, [evaluation.every_steps, evaluation.restarts_each_epoch])
+
+    def meet(self, *, is_stopping: bool) -> None:
+        """After an epoch or an evaluation, learn whether the main node's script goes on, and in which order.
+
+        A node that went ahead would be in the middle of a round at an early stop, and its local steps would be lost.
+        """
+        progress = self._progress
+        record = self._node.record
+        if record is None or progress.step >= (record.spec.steps or math.inf):
+            return
+        if not (progress.position.is_between_epochs(progress.step) or self._is_after_evaluation()):
+            return
+        decision = self._decide(is_stopping=is_stopping) if self._node.is_main else None
+        progress.dispatcher.apply_last_mean()  # as the main node has for its evaluation
+        decisions = self._node.all_gather(decision)
+        if decisions is not None:
+            decision = decisions[0]
+        if decision == _STOP:
+            progress.stop()
+            return
+        order = progress.position.order if decision is None else [_decode_generator(text) for text in decision]
+        progress.position.settle_order(order, progress.step)
+
+    def _is_after_evaluation(self) -> bool:
+        step = self._progress.step
+        position = self._progress.position
+        evaluation = self.follow_setting(_EVALUATION_KEY, self.settings.get(_EVALUATION_KEY))
+        if evaluation is None or step == position.ordered_step:
+            return False
+        every_steps, restarts_each_epoch = evaluation
+        return bool((position.index if restarts_each_epoch else step) % every_steps == 0)
+
+    def _decide(self, *, is_stopping: bool) -> str | list[str] | None:
+        """Return `_STOP`, or the order of a new epoch unless the other nodes have guessed it."""
+        if is_stopping:
+            return _STOP
+        position = self._progress.position
+        if position.is_between_epochs(self._progress.step):
+            order = position.generator_states()
+            if order_checksum(order) != order_checksum(position.order):
+                return [_encode_generator(state) for state in order]
+        return None
+
+
+def _encode_generator(state: Tensor) -> str:
+    return base64.b64encode(zlib.compress(state.numpy().tobytes())).decode()
+
+
+def _decode_generator(text: str) -> Tensor:
+    return torch.frombuffer(bytearray(zlib.decompress(base64.b64decode(text))), dtype=torch.uint8)

@@ -1,0 +1,257 @@
+"""The `StepProvider` of a user's loop that is a node of an elastic job."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
+
+from torch import Tensor
+
+from geartrain.attach.data.position import reseed
+from geartrain.attach.data.work_split import BatchShare
+from geartrain.attach.elastic.main_script import Evaluation, MainScript
+from geartrain.attach.elastic.recipe import LoopRecipe
+from geartrain.attach.elastic.script_loop import ScriptLoop
+from geartrain.attach.elastic.signals import StopSignals
+from geartrain.attach.pool_script import end_training
+from geartrain.attach.progress import OpenStep, Progress, StepWork
+from geartrain.common.errors import RunError, StrategyError, describe_error
+from geartrain.common.job_record import Member
+from geartrain.core.elastic import Work
+from geartrain.core.strategy import Strategy, unsupported_strategy_error
+
+logger = logging.getLogger(__name__)
+
+_EXIT_AFTER_SIGTERM = 75
+
+
+class ElasticSteps:
+    """Gets each step and its share from the `ElasticNode`.
+
+    Args:
+        close_job: Called if the process exits while the node is part of the job.
+
+    Attributes:
+        metrics: The losses and sums of all nodes.
+        total_local_samples: See `StepProvider`.
+    """
+
+    is_timed = True
+
+    def __init__(self, progress: Progress, strategy: Strategy, close_job: Callable[[], None]) -> None:
+        self._progress = progress
+        self._dispatcher = progress.dispatcher
+        self._ctx = progress.workers.ctx
+        self._close_job = close_job
+        assert self._ctx.elastic is not None, "the context has joined a job"
+        self._node = self._ctx.elastic
+        if not self._node.has_membership:
+            raise unsupported_strategy_error(strategy)
+        self._recipe = LoopRecipe(progress, strategy)
+        self._main_script = MainScript(self._node, progress)
+        self._loop = ScriptLoop(self._node, progress)
+        self._signals = StopSignals(self._node, lambda: self._dispatcher.is_in_step)
+        self.metrics = self._loop.metrics
+        self.total_local_samples = 0
+        self._saved_node_state: dict[str, Any] = {}
+        self._has_begun = False
+        self._has_joined = False
+        self._has_reported_shortfall = False
+        self._save_after_leaving: Callable[[], None] | None = None
+        self._load_final_model: Callable[[], None] | None = None
+
+    # --- what a library knows of its loop ---
+
+    def set_clipping(self, max_grad_norm: float | None) -> None:
+        """Let the nodes agree on the loop's clipping. Call before the first step."""
+        self._recipe.set_clipping(max_grad_norm)
+
+    def set_evaluation(self, evaluation: Evaluation) -> None:
+        """Let the nodes wait for the main node's evaluations. Call before the first step."""
+        self._main_script.set_evaluation(evaluation)
+
+    def save_after_leaving(self, save: Callable[[], None]) -> None:
+        """On the main node, call `save` when `finish` is about to raise."""
+        self._save_after_leaving = save
+
+    def end_with_model(self, load: Callable[[], None]) -> None:
+        """On the main node, let `finish` call `load` for the model that all nodes end with."""
+        self._load_final_model = load
+
+    # --- before the first step ---
+
+    def prepare_shares(self) -> None:
+        return  # the job's record has them
+
+    def set_length(self, num_steps: int) -> None:
+        length = self._progress.length
+        if not self._has_begun:
+            self._progress.set_length(num_steps)
+        elif length is not None and num_steps > length and self._node.is_main:
+            raise StrategyError(
+                f"this elastic job has {length} steps, but the loop now asks for {num_steps}.\n"
+                "  give its whole length to one call of job.epochs or job.steps"
+            )
+
+    def share_setting(self, name: str, value: Any) -> None:
+        self._main_script.share_setting(name, value)
+
+    def follow_setting(self, name: str, own: Any) -> Any:
+        return self._main_script.follow_setting(name, own) if self._has_begun else own
+
+    def _begin(self) -> None:
+        if self._has_begun:
+            return
+        self._node.begin(self._loop, self._recipe.setup(self._main_script.settings, self._saved_node_state))
+        self._has_begun = True
+        # Handlers run in reverse order, and the node must say that it leaves before its connection closes.
+        atexit.register(self._close_job)
+
+    # --- a step ---
+
+    def agree_on_order(self) -> None:
+        if self._has_begun:
+            self._main_script.meet(is_stopping=False)
+
+    def next_share(self) -> BatchShare | None:
+        progress = self._progress
+        self._begin()
+        assignment = self._node.begin_step()
+        progress.move_to(self._node.step)
+        if assignment is None:
+            return None
+
+        if not self._has_joined and not self._node.is_main:
+            reseed(self._node.seed, progress.step)
+        self._has_joined = True
+        if assignment.local_position is not None:
+            progress.position.move_in_local_data(assignment.local_position)
+        if progress.plan.batch is None:
+            return progress.whole_batch()
+        assert self._node.record is not None, "this node is a member"
+        members = self._node.record.members
+        self.total_local_samples = sum(member.local_samples or 0 for member in members)
+        self._report_shortfall(members, progress.plan.batch)
+        keeps_pairs = all(member.stop % (2 * progress.plan.unit) == 0 for member in members)
+        whole = progress.whole_batch(self.total_local_samples)
+        return replace(whole, start=assignment.start, stop=assignment.stop, keeps_pairs=keeps_pairs)
+
+    def _report_shortfall(self, members: Sequence[Member], batch: int) -> None:
+        capacity = sum(batch if member.max_share is None else member.max_share for member in members)
+        if capacity < batch and not self._has_reported_shortfall and self._ctx.rank == 0:
+            warnings.warn(
+                f"the job's nodes can take only {capacity} of the {batch} samples of a step, so the rest is dropped "
+                f"from step {self._progress.step + 1} on; add a node, or raise max_share",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        self._has_reported_shortfall = capacity < batch
+
+    def planned_share(self, step: OpenStep, steps_ahead: int) -> BatchShare:
+        if steps_ahead == 0 or self._node.record is None:
+            return step.share
+        planned = self._node.record.share(self._node.id, step.number + steps_ahead)
+        return replace(step.share, start=planned.start, stop=planned.stop)
+
+    def count_work(self, work: StepWork, replaced: StepWork) -> None:
+        self._loop.count_work(work, replaced)
+
+    def count_loss(self, loss: Tensor) -> None:
+        if self._has_begun:
+            weight = self._dispatcher.assigned_weight
+            self._node.count(Work(loss=loss.detach().clone(), loss_count=1.0 if weight is None else weight))
+
+    def weight_of_items(self, count: float) -> float:
+        return count / (self._progress.plan.batch or 1)  # the exchange divides by the sum of the weights
+
+    def skip_batch(self, step: OpenStep) -> None:
+        self._loop.skip_batch(step)
+
+    def end_step(self, step: OpenStep, save_before_exit: Callable[[], None]) -> None:
+        self._loop.end_step(step)
+        self._node.end_step()
+        if self._node.has_left:  # the script may run for long before its `finish`
+            save_before_exit()
+        self._signals.raise_pending_interrupt()
+
+    def job_means(self, means: Sequence[float]) -> list[float]:
+        # After a jump, the loop ends an epoch that the other nodes have left long ago.
+        if not self._has_joined or self._progress.has_ended or self._progress.schedules.is_held:
+            return list(means)
+        nodes = self._node.all_gather([means, self._ctx.num_workers])
+        if nodes is None:
+            return list(means)
+        weights = [workers for _, workers in nodes]
+        return [fmean([values[index] for values, _ in nodes], weights) for index in range(len(means))]
+
+    # --- state ---
+
+    def state_dict(self) -> dict[str, Any]:
+        node_state = self._node.state_dict() if self._has_begun else {}
+        return {**self._loop.own_state_dict(), "recipe_changes": self._recipe.changes(), "node": node_state}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self._has_begun:
+            raise StrategyError("an elastic job cannot move to a checkpoint; load it before the first step")
+        self._loop.load_own_state_dict(state)
+        self._progress.schedules.set_live(False)
+        self._recipe.load_changes(state.get("recipe_changes", {}))
+        self._saved_node_state = state.get("node", {})
+
+    # --- the end ---
+
+    @property
+    def is_complete(self) -> bool:
+        """A script that leaves its loop by itself has stopped early, and needs no checkpoint to continue."""
+        has_signal = self._signals.has_ctrl_c or self._signals.has_sigterm
+        return self._progress.is_complete or not (has_signal or self._node.has_left or sys.exception())
+
+    def finish(self) -> None:
+        progress = self._progress
+        if not self._node.is_main and self._dispatcher.is_in_step:  # it was interrupted in the middle of an exchange
+            return
+        if self._has_begun and progress.open_step is None and not progress.has_ended:
+            self._main_script.meet(is_stopping=True)
+        self._begin()
+        progress.stop()
+        self._node.finish(self._finish_strategy, averages_buffers=self._load_final_model is None)
+        progress.move_to(self._node.step)
+        if self._node.final_step is None:
+            self._report_leaving(progress.step)
+
+    def _finish_strategy(self) -> None:
+        self._dispatcher.finish()
+        if self._node.is_main and self._load_final_model is not None:
+            self._load_final_model()
+
+    def _report_leaving(self, step: int) -> None:
+        if self._node.is_main and self._save_after_leaving is not None:
+            self._save_after_leaving()
+        if self._node.failure is not None:
+            raise RunError(f"this node has left the job after step {step}: {self._node.failure}", step=step)
+        if self._signals.has_sigterm or self._node.is_main:
+            event = "The job has stopped" if self._node.is_main else "This node has left the job"
+            logger.warning("%s after step %d, because it received SIGTERM", event, step)
+            raise SystemExit(_EXIT_AFTER_SIGTERM)
+        logger.warning("This node has left the job after step %d, so its model is not the final one", step)
+
+    @contextmanager
+    def closing(self) -> Iterator[None]:
+        error = sys.exception() or getattr(sys, "last_value", None)
+        try:
+            if self._node.is_main and self._ctx.num_workers > 1 and self._dispatcher.look_ahead is not None:
+                self._dispatcher.look_ahead.hooks.stop_alone()
+            yield
+        finally:
+            self._node.close(None if error is None else describe_error(error))
+            atexit.unregister(self._close_job)
+            self._signals.close()
+        if self._has_begun:  # otherwise a library may attach again
+            end_training(self._ctx, error, is_finished=self._node.final_step is not None)

@@ -1,0 +1,130 @@
+"""The `StepProvider` of a job whose workers never change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from geartrain.attach.choice import ChoosesStrategy
+from geartrain.attach.data.work_split import BatchShare
+from geartrain.attach.progress import OpenStep, Progress, StepWork
+from geartrain.common.errors import RunError
+
+if TYPE_CHECKING:
+    from geartrain.core.clock import Stopwatch
+
+_MEASURED_STEPS = 5
+"""Under `auto`, workers divide the batch by their speeds once, after this many steps. Chosen, not measured."""
+
+
+class FixedSteps:
+    """Gives each worker the same share in every step. The first worker decides the order of the samples."""
+
+    def __init__(self, progress: Progress) -> None:
+        self._progress = progress
+        self._dispatcher = progress.dispatcher
+        self._workers = progress.workers
+        self._uneven_share: BatchShare | None = None
+        self._timings: list[tuple[int, Stopwatch]] = []  # the samples and the time of each measured step
+
+    # --- before the first step ---
+
+    def prepare_shares(self) -> None:
+        plan = self._progress.plan
+        if plan.local_samples is not None or any(self._workers.all_gather(plan.max_share or 0)):
+            self._divide_unevenly()
+
+    def _divide_unevenly(self) -> None:
+        from geartrain.attach.uneven_shares import uneven_share  # most jobs divide their batches evenly
+
+        self._uneven_share = uneven_share(self._progress, self._timings)
+
+    def set_length(self, num_steps: int) -> None:
+        self._progress.set_length(num_steps)
+
+    def share_setting(self, name: str, value: Any) -> None:
+        return
+
+    def follow_setting(self, name: str, own: Any) -> Any:
+        return own
+
+    # --- a step ---
+
+    def agree_on_order(self) -> None:
+        # An epoch's order depends on all that the script has drawn, even to evaluate.
+        position = self._progress.position
+        step = self._progress.step
+        if position.is_between_epochs(step):
+            position.settle_order(self._workers.broadcast(position.generator_states()), step)
+
+    def next_share(self) -> BatchShare | None:
+        if self._splits_by_speed and self._progress.num_ended_steps == _MEASURED_STEPS:
+            self._divide_unevenly()
+        return self._uneven_share or self._progress.whole_batch()
+
+    @property
+    def _splits_by_speed(self) -> bool:
+        plan = self._progress.plan
+        is_auto = isinstance(self._dispatcher.step_hooks, ChoosesStrategy)
+        return is_auto and plan.batch is not None and plan.local_samples is None and not self._workers.is_alone
+
+    @property
+    def is_timed(self) -> bool:
+        return self._progress.num_ended_steps < _MEASURED_STEPS and self._splits_by_speed
+
+    @property
+    def total_local_samples(self) -> int:
+        return 0 if self._uneven_share is None else self._uneven_share.total_local_samples
+
+    def planned_share(self, step: OpenStep, steps_ahead: int) -> BatchShare:
+        return step.share
+
+    def count_work(self, work: StepWork, replaced: StepWork) -> None:
+        return
+
+    def count_loss(self, loss: Tensor) -> None:
+        return
+
+    def weight_of_items(self, count: float) -> float:
+        return count / (sum(self._workers.all_gather(count)) or 1)
+
+    def skip_batch(self, step: OpenStep) -> None:
+        raise RunError(
+            "the loop asks for the data of the next step, but has not called optimizer.step() for this one.\n"
+            "  to accumulate gradients, give attach num_microbatches; to evaluate, use the unsharded loader;\n"
+            "  to skip a batch on a fixed cluster, whose other workers would wait, multiply its loss by 0",
+            step=self._progress.step,
+        )
+
+    def end_step(self, step: OpenStep, save_before_exit: Callable[[], None]) -> None:
+        if self._progress.num_ended_steps <= _MEASURED_STEPS and self._splits_by_speed:
+            self._timings.append((step.work.num_samples, self._dispatcher.stopwatch))
+
+    def job_means(self, means: Sequence[float]) -> list[float]:
+        return list(means)
+
+    # --- state, and the end ---
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        return
+
+    @property
+    def is_complete(self) -> bool:
+        return self._progress.is_complete
+
+    def finish(self) -> None:
+        self._dispatcher.finish()
+        has_replicas = self._workers.ctx.num_workers > 1 and self._workers.replica_size == 1
+        if has_replicas and self._dispatcher.look_ahead is None and not self._dispatcher.step_hooks.sums_gradients:
+            for tensor in self._progress.extra_tensors().values():
+                if tensor.is_floating_point():
+                    self._workers.average(tensor)
+
+    def closing(self) -> AbstractContextManager[None]:
+        return nullcontext()
