@@ -466,6 +466,35 @@ def test_other_clipping_evicts_and_an_overflow_excuses_no_other_schedule(options
     assert named in second.error
 
 
+@pytest.mark.parametrize("is_adaptive", [False, True])
+def test_a_node_that_overwrites_the_main_nodes_rate_is_evicted_unless_its_optimizer_adapts_it(
+    is_adaptive, job_server, tmp_path
+):
+    def script(node):
+        class Adaptive(torch.optim.SGD):
+            def step(self):
+                self.param_groups[0]["lr"] *= 0.9 - 0.1 * node.index
+                super().step()
+
+        model = torch.nn.Linear(1, 1)
+        optimizer = (Adaptive if is_adaptive else torch.optim.SGD)(model.parameters(), 1.0)
+        with gt.attach(model, optimizer, strategy="local_sgd:period=2") as job:
+            for step in job.steps(8):
+                node.on_batch(job, torch.zeros(1))
+                if not is_adaptive:
+                    optimizer.param_groups[0]["lr"] = (1 + node.index) / (1 + step)
+                optimizer.zero_grad()
+                model.bias.sum().backward()
+                optimizer.step()
+        return model.bias.item()
+
+    first, second = run_nodes(script, job_server, tmp_path, join_step=0, may_fail=True)
+    if is_adaptive:
+        assert second.result == first.result
+    else:
+        assert "evicted: its learning rate" in second.error
+
+
 def test_a_schedule_that_lags_under_period_seconds_evicts_nobody(job_server, tmp_path):
     def script(node):
         node.seconds_per_sample = 0.2 * node.index
