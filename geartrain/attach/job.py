@@ -17,7 +17,6 @@ from torch.amp.grad_scaler import GradScaler
 from geartrain.attach.data.work_split import LossReduction, WorkPlan
 from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import StrategyError
-from geartrain.common.stored_formats import JOB_STATE
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 if TYPE_CHECKING:
@@ -277,6 +276,8 @@ class AttachedJob:
 
         That is the state of the strategy, the position in the data, and the schedulers, scaler and extra state.
         """
+        from geartrain.common.stored_formats import JOB_STATE  # most loops never save their state
+
         self._check_attached()
         self.driver.end_step_if_taken()
         strategy_state = self.step_hooks.state_dict()
@@ -286,6 +287,8 @@ class AttachedJob:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`. Load the models and optimizers too, after `attach`."""
+        from geartrain.common.stored_formats import JOB_STATE
+
         self._check_attached()
         self.driver.end_step_if_taken()
         self.driver.dispatcher.loaded_weights.note_loaded_state()

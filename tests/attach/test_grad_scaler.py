@@ -59,7 +59,7 @@ def train(gradients, *, scale=8, unscale=False, enabled=True, num_microbatches=1
         with gt.attach(model, sgd, strategy=recording(**options), ctx=ctx, num_microbatches=num_microbatches) as job:
             for index, gradient in enumerate(gradients):
                 if index == load_before:
-                    job.load_state_dict({})
+                    job.load_state_dict(job.state_dict())
                 sgd.zero_grad()
                 scaler.scale(model.weight.sum() * gradient).backward()
                 if unscale:

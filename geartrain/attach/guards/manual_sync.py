@@ -37,7 +37,7 @@ class ManualGradSyncDetector:
         self._ctx = ctx
         self._checksum_after_backward: Tensor | None = None
         self._collectives_after_backward = 0
-        self._is_done = ctx.num_workers == 1 or ctx.uses_meta_tensors
+        self._is_done = False
 
     def on_backward_end(self) -> None:
         """Record a checksum of the gradients, to detect later whether the user's loop all-reduces them itself."""

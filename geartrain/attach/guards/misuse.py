@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.attach.guards.manual_sync import ManualGradSyncDetector
 from geartrain.attach.guards.replica_drift import DRIFT_CHECK_INTERVAL, warn_if_replicas_differ
 from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
 from geartrain.common.errors import RunError, StrategyError
@@ -20,6 +19,9 @@ from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.hooks import StepHooks, TrainingLoop
 from geartrain.core.sync.batch_weights import ValidatedBatchWeight
+
+if TYPE_CHECKING:
+    from geartrain.attach.guards.manual_sync import ManualGradSyncDetector
 
 
 class MisuseGuard:
@@ -38,7 +40,7 @@ class MisuseGuard:
         self._parameters = trainable_parameters(loop.model)
         self._names = {id(p): name for name, p in loop.model.named_parameters() if p.requires_grad}
         self._dtypes = {id(parameter): parameter.dtype for parameter in self._parameters}
-        self._manual_sync = ManualGradSyncDetector(self._parameters, ctx)
+        self._manual_sync = _manual_sync_detector(self._parameters, ctx)
         self._in_iteration = False
         self._needs_batch = False
         self._has_batch = False
@@ -149,7 +151,8 @@ class MisuseGuard:
             warn_if_replicas_differ(self._loop.optimizer, self._ctx)
         if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
             self._loop.batch_weight.check_sums_to_one(self._current_step())
-        self._manual_sync.on_backward_end()
+        if self._manual_sync is not None:
+            self._manual_sync.on_backward_end()
 
     def reject_accumulation(self) -> None:
         """Make the next backward pass raise if the loop has kept the gradients of a step that it has not taken."""
@@ -206,6 +209,8 @@ class MisuseGuard:
 
     def check_no_manual_sync(self) -> None:
         """Raise if the loop has all-reduced the gradients itself. Call on all workers."""
+        if self._manual_sync is None:
+            return
         pace = self._step_hooks.pace
         with nullcontext() if pace is None else pace.paused():  # the first step waits here for the slowest worker
             has_manual_sync = self._manual_sync.detect_manual_sync()
@@ -236,3 +241,11 @@ class MisuseGuard:
                 "  pass a plain optimizer to attach"
             )
         self._is_optimizer_checked = has_trained and (self._is_optimizer_checked or not is_exchanging)
+
+
+def _manual_sync_detector(parameters: Sequence[nn.Parameter], ctx: Context) -> ManualGradSyncDetector | None:
+    if ctx.num_workers == 1 or ctx.uses_meta_tensors:  # there are no gradients to compare
+        return None
+    from geartrain.attach.guards.manual_sync import ManualGradSyncDetector
+
+    return ManualGradSyncDetector(parameters, ctx)

@@ -7,13 +7,15 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from geartrain.common.progress import progress_count
 from geartrain.core.deferred_read import DeferredRead
 from geartrain.core.trace.rank_log import BlockedInterval, OpKey, RankLog, StepLogEntry
-from geartrain.runtime.launch.cuda_timestamps import DeviceTimestamps
 from geartrain.runtime.launch.log_spill import LogSpill
+
+if TYPE_CHECKING:
+    from geartrain.runtime.launch.cuda_timestamps import DeviceTimestamps
 
 
 class EngineHooks(Protocol):

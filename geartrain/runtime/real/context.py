@@ -24,7 +24,6 @@ from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.trace.rank_log import Span
 from geartrain.runtime.launch.control_plane import RealControlPlane
-from geartrain.runtime.launch.cuda_timestamps import StreamMark
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 
@@ -217,6 +216,8 @@ class RealContext(Context):
     def stopwatch(self, device: torch.device | None = None) -> Stopwatch:
         device = device or self.device
         if device.type == "cuda":
+            from geartrain.runtime.launch.cuda_timestamps import StreamMark
+
             return Stopwatch(lambda: StreamMark(device))
         if device.type != self.device.type:  # a script may keep its model elsewhere than its collectives
             return Stopwatch(RealClock(self.recorder, device).now)
