@@ -127,8 +127,8 @@ from .strategies.data_parallel.single import Single as Single
 from .strategies.decentralized.dpsgd import DPSGD as DPSGD
 from .strategies.local.diloco import DiLoCo as DiLoCo
 from .strategies.local.fedavg import FedAvg as FedAvg
+from .strategies.local.hooks import LocalSGDHooks as LocalSGDHooks
 from .strategies.local.local_sgd import LocalSGD as LocalSGD
-from .strategies.local.local_sgd import LocalSGDHooks as LocalSGDHooks
 from .strategies.local.sparta import SPARTA as SPARTA
 from .strategies.local.streaming_diloco import StreamingDiLoCo as StreamingDiLoCo
 from .strategies.model_parallel.fsdp import FSDP as FSDP

@@ -141,7 +141,11 @@ class Coordinator(RoundProtocol):
             return action
 
     def _poll_start(self) -> bool:
-        """Listen for another main node, and for the nodes that start together with this one."""
+        """Listen for another main node, and for the nodes that start together with this one.
+
+        A second main node is thus refused before it has trained. One that finds another only after an outage has work
+        to lose, and so trains alone instead.
+        """
         self._transport.check()
         if self._rival is not None:
             raise NodeRefusedError(

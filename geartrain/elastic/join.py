@@ -1,4 +1,4 @@
-"""`join_job`, which makes the ranks of one launch a node of an elastic job."""
+"""`join_job`, which makes the ranks of one launch a node of an elastic job. `Context` is in a layer below it."""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@
 
 With look-ahead, the report is taken when the round opens, and a background task acknowledges it during the next step.
 A node that has dropped out completes its step with rounds among its own workers, which are never committed.
+A contribution that is not finite is rejected only after the exchange: an earlier check would wait for the device in
+the backward pass, and the shards of a node would have to agree.
 """
 
 from __future__ import annotations

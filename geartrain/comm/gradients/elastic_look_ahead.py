@@ -6,6 +6,7 @@
 
 No step is repeated, so the samples of a lost node are dropped and counted. The other nodes' part of each mean is kept.
 A worker that is alone in its round steps with its own gradients, as it would outside of the job.
+Only the training thread repeats a round, so that recovery has one path.
 """
 
 from __future__ import annotations

@@ -42,7 +42,8 @@ from geartrain.simulator.costs.terms import (
 )
 from geartrain.simulator.descriptions import describes
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
+from geartrain.strategies.local.hooks import LocalSGDHooks
+from geartrain.strategies.local.local_sgd import LocalSGD
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,7 +18,8 @@ from geartrain.papers.kaldi_ng_sgd.natural_gradient import (
     NaturalGradientOptions,
 )
 from geartrain.simulator.descriptions import describes
-from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
+from geartrain.strategies.local.hooks import LocalSGDHooks
+from geartrain.strategies.local.local_sgd import LocalSGD
 
 
 @dataclass(frozen=True, kw_only=True)

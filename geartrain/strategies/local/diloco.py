@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from geartrain.core.options.fields import Count
 from geartrain.core.strategy import Paper
-from geartrain.strategies.local.local_sgd import LocalSGD, OuterOptimizerOption
+from geartrain.strategies.local.local_sgd import LocalSGD
+from geartrain.strategies.local.options import OuterOptimizerOption
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,8 @@ from geartrain.core.options.fields import Count, Proportion
 from geartrain.core.strategy import Paper, Requirements
 from geartrain.core.strategy_api import Context, NoOpHooks, StepHooks, TrainingLoop
 from geartrain.strategies.local.fragment import Fragment
-from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
+from geartrain.strategies.local.hooks import LocalSGDHooks
+from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.strategies.local.offloaded_fragment import OffloadedFragment
 
 

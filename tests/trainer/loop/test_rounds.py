@@ -16,7 +16,8 @@ from geartrain.common.errors import ConfigurationError, RankFailed, TaskError
 from geartrain.simulator.cluster import InjectedFault, RecoveryTimes, load_cluster
 from geartrain.simulator.prediction.estimate import predict_one
 from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
-from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
+from geartrain.strategies.local.hooks import LocalSGDHooks
+from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.tasks import text
 from geartrain.trainer.loop.roster import draw
 
