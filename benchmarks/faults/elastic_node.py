@@ -21,7 +21,7 @@ from geartrain.core.model.local_shards import local_tensor
 from geartrain.elastic.join import is_main_by_default
 from geartrain.elastic.node import Node
 from geartrain.elastic.participant import Participant
-from geartrain.elastic.rounds import Rounds
+from geartrain.elastic.rounds import NodeRounds
 from geartrain.elastic.session import StepPhase
 from geartrain.elastic.state import SharedTensors
 from geartrain.trainer.loop.elastic_work import ElasticWorkSource
@@ -44,8 +44,8 @@ class NodeTracer:
         self._name = name
         self._node: Node | None = None
         _observe(Node, "begin", after=self._on_begin)
-        _observe(Rounds, "start_round", after=lambda *_: self._wait_if_held("exchange"))
-        _observe(Rounds, "finish_round", before=lambda *_: self._wait_if_held("acknowledgement"))
+        _observe(NodeRounds, "start_round", after=lambda *_: self._wait_if_held("exchange"))
+        _observe(NodeRounds, "finish_round", before=lambda *_: self._wait_if_held("acknowledgement"))
         _observe(Node, "end_step", after=lambda _: self._write("step"))
         _observe(Node, "begin_step", after=self._on_work)
         _observe(ElasticWorkSource, "state_dict", after=lambda _: self._write("save"))

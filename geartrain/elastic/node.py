@@ -32,7 +32,7 @@ from geartrain.core.membership import Members, Membership, SharedState
 from geartrain.elastic.averaging import average_differing
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.protocol import RoundProtocol, random_id
-from geartrain.elastic.rounds import Rounds
+from geartrain.elastic.rounds import NodeRounds
 from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeOptions, Position, Session, StepPhase
 from geartrain.elastic.state import Download, SharedTensors, Uploads
 from geartrain.elastic.workers import NodeWorkers
@@ -93,7 +93,7 @@ class Node(ElasticNode):
         node_id = f"{self._launch_id}x{self._num_sessions}" if self._num_sessions else self._launch_id
         self._num_sessions += 1
         self._session = self._create_session(node_id)
-        self._rounds = Rounds(self._session, self._background_workers)
+        self._rounds = NodeRounds(self._session, self._background_workers)
         self._shard = 0
         self._transfers: Uploads | Download | None = None  # once the loop has begun
         self._speed_report_step: int | None = None

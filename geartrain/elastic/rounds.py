@@ -57,7 +57,7 @@ class NodeMembership(DelayableMembership):
         step: The `Acknowledgement.step` of that round.
     """
 
-    rounds: Rounds
+    rounds: NodeRounds
     shared_state: SharedState
     local: Members
     purpose: str | None = None
@@ -93,7 +93,7 @@ class NodeMembership(DelayableMembership):
         return self.rounds.finish_round(self, succeeded)
 
 
-class Rounds:
+class NodeRounds:
     """The rounds of one `Session`, of which only one is open at a time.
 
     Args:

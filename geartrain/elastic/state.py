@@ -105,7 +105,7 @@ class SharedTensors:
         return nbytes if setup.is_exchange_exact else 0.0
 
 
-class _Transfer:
+class _StateTransfer:
     """One worker's part of a `StateRoute`, in a thread."""
 
     def __init__(self, transport: JobTransport, route: StateRoute, run: Callable[[Channel], Any]) -> None:
@@ -138,7 +138,7 @@ class Uploads:
     def __init__(self, session: Session, shared: SharedTensors) -> None:
         self._session = session
         self._shared = shared
-        self._running: dict[str, tuple[_Transfer, SendProgress]] = {}
+        self._running: dict[str, tuple[_StateTransfer, SendProgress]] = {}
         self._closed = deque[str](maxlen=_REMEMBERED_UPLOADS)  # a channel's name is used only once
 
     def plan(self) -> tuple[StateRoute, ...]:
@@ -173,7 +173,7 @@ class Uploads:
                 state = self._shared.pack(session.position.record, node_state)
         for route in routes:
             progress = SendProgress()
-            transfer = _Transfer(session.transport, route, partial(_send, route, state, progress))
+            transfer = _StateTransfer(session.transport, route, partial(_send, route, state, progress))
             self._running[route.request.id] = (transfer, progress)
 
     def _review(self, request_id: str) -> None:
@@ -211,7 +211,7 @@ class Download:
     def __init__(self, session: Session, shared: SharedTensors) -> None:
         self._session = session
         self._shared = shared
-        self._transfer: _Transfer | None = None
+        self._transfer: _StateTransfer | None = None
         self._errors: list[str] = []
 
     def plan(self, record: JobRecord) -> StateRoute:
@@ -235,7 +235,7 @@ class Download:
             synchronize(session.ctx.device)
             with session.busy():
                 known = self._shared.known()
-            self._transfer = _Transfer(session.transport, route, partial(_receive, route, known))
+            self._transfer = _StateTransfer(session.transport, route, partial(_receive, route, known))
         future = self._transfer.future
         outcomes = session.workers.share([future.done(), self._transfer.error])
         if errors := [error for _, error in outcomes if error]:

@@ -23,7 +23,7 @@ import geartrain as gt
 from geartrain.attach.guards import misuse
 from geartrain.checkpoint.files import checkpoint_path
 from geartrain.checkpoint.manager import CheckpointConfig
-from geartrain.elastic.rounds import Rounds
+from geartrain.elastic.rounds import NodeRounds
 from geartrain.strategies import parse
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
@@ -240,7 +240,7 @@ class Job:
         self.strategy = strategy
         self.checkpoints = checkpoints
         self._records = {}
-        commit_round = Rounds._commit_round
+        commit_round = NodeRounds._commit_round
 
         def commit_and_note(rounds, membership, *arguments):
             is_committed = commit_round(rounds, membership, *arguments)
@@ -252,7 +252,7 @@ class Job:
         with (
             MemoryServer() as self.server,
             standby_by_steps(4),
-            mock.patch.object(Rounds, "_commit_round", commit_and_note),
+            mock.patch.object(NodeRounds, "_commit_round", commit_and_note),
         ):
             self.nodes = [node_class(self, plan) for plan in plans]
             for future in [in_thread(node.run) for node in self.nodes]:

@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.elastic.node import Node
-from geartrain.elastic.rounds import Rounds
+from geartrain.elastic.rounds import NodeRounds
 from geartrain.elastic.shares import SpeedMeter
 from tests.fake_cuda import kernels
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
@@ -56,7 +56,7 @@ class NodeScript:
     @contextlib.contextmanager
     def installed(self):
         begin_step = Node.begin_step
-        finish_round = Rounds.finish_round
+        finish_round = NodeRounds.finish_round
         buffers = Node._buffers
 
         def begin_and_wait(node):
@@ -78,7 +78,7 @@ class NodeScript:
 
         with (
             mock.patch.multiple(Node, begin_step=begin_and_wait, _buffers=record_before_the_end),
-            mock.patch.object(Rounds, "finish_round", fail_once),
+            mock.patch.object(NodeRounds, "finish_round", fail_once),
         ):
             yield
 

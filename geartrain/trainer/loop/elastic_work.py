@@ -17,8 +17,7 @@ from geartrain.common.job_record import JobRecord, JobSpec, Report
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.core.context import Context
-from geartrain.core.elastic import Assignment, Loop, LoopSetup, NodeCapacity, RepeatStep
-from geartrain.core.elastic import Work as NodeWork
+from geartrain.core.elastic import Assignment, Loop, LoopSetup, NodeCapacity, RepeatStep, Work
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import data_sources
@@ -36,7 +35,7 @@ from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.rounds import Rounds
 from geartrain.trainer.loop.settings import TrainingSettings
-from geartrain.trainer.loop.work import Work, WorkSource
+from geartrain.trainer.loop.work import StepInput, WorkSource
 
 logger = logging.getLogger(__name__)
 
@@ -262,19 +261,19 @@ class ElasticWorkSource(WorkSource):
             self._assignment = assignment
         return assignment is not None
 
-    def get_work(self) -> Work:
+    def get_work(self) -> StepInput:
         assignment = self._assignment
         record = self._record
         self._follow_main_node(record.spec)
         self._weigh_local_data(record)
         self.job_history.add_events(record)
-        self._node.count(NodeWork(job_samples=self._batch))
+        self._node.count(Work(job_samples=self._batch))
         self._phase = _Phase.UPDATING
         if assignment.local_position is not None:
             self._job_batches.local_position = assignment.local_position
         if not self._select_samples():
-            self._node.count(NodeWork(seconds=0.0))
-            return Work(step=assignment.step, batches=None, is_member=True)
+            self._node.count(Work(seconds=0.0))
+            return StepInput(step=assignment.step, batches=None, is_member=True)
         return replace(super().get_work(), train=self._train)
 
     def _follow_main_node(self, spec: JobSpec) -> None:
@@ -347,7 +346,7 @@ class ElasticWorkSource(WorkSource):
     def _report_gradients(self, computed: ComputedGradients) -> None:
         self._phase = _Phase.UPDATING
         node_samples = self._assignment.stop - self._assignment.start
-        work = NodeWork(
+        work = Work(
             seconds=computed.seconds, node_samples=node_samples, local_position=self._job_batches.local_position
         )
         if self._is_first_of_shard:
@@ -373,7 +372,7 @@ class ElasticWorkSource(WorkSource):
     def discard(self) -> None:
         self._worker.discard_step()
 
-    def commit(self, work: Work) -> None:
+    def commit(self, work: StepInput) -> None:
         self._node.end_step()
         super().commit(work)
 

@@ -34,7 +34,7 @@ from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.loop.rounds import Rounds
 from geartrain.trainer.loop.settings import TrainingSettings
-from geartrain.trainer.loop.work import Work, WorkSource
+from geartrain.trainer.loop.work import StepInput, WorkSource
 
 
 class SharedSampleOrder:
@@ -152,8 +152,8 @@ class StepBudget(WorkSource):
         # Each live worker holds one claim that it has not finished.
         return min((num_claimed - num_live_workers) // self._ctx.num_workers, self._steps)
 
-    def get_work(self) -> Work:
-        return Work(step=self.completed_steps, batches=self._batches, is_member=True, train=self.train)
+    def get_work(self) -> StepInput:
+        return StepInput(step=self.completed_steps, batches=self._batches, is_member=True, train=self.train)
 
     def _has_claim_in_step(self) -> bool:
         return self._claim // self._ctx.num_workers <= self.completed_steps

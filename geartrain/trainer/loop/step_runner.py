@@ -35,7 +35,7 @@ from geartrain.trainer.loop.loop_clock import LoopClock, paused_time_values
 from geartrain.trainer.loop.moving_average import MovingAverage
 from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.settings import TrainingSettings
-from geartrain.trainer.loop.work import Work
+from geartrain.trainer.loop.work import StepInput
 
 
 class StepRunner:
@@ -91,7 +91,7 @@ class StepRunner:
         else:
             self._steps_at_zero_lr = 0
 
-    def run(self, work: Work, recover: Callable[[Exception], StepResult]) -> StepResult:
+    def run(self, work: StepInput, recover: Callable[[Exception], StepResult]) -> StepResult:
         """Run forward, backward, the strategy's exchange and the optimizer step. See `WorkSource.recover`."""
         if work.batches is not None:
             try:

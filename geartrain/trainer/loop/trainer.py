@@ -97,7 +97,7 @@ from geartrain.trainer.loop.settings import EvaluationSettings, LoggingSettings,
 from geartrain.trainer.loop.step_budget import StepBudget
 from geartrain.trainer.loop.step_runner import StepRunner
 from geartrain.trainer.loop.step_time import measure_step_times
-from geartrain.trainer.loop.work import Work, WorkSource, allow_fewer_microbatches
+from geartrain.trainer.loop.work import StepInput, WorkSource, allow_fewer_microbatches
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -657,7 +657,7 @@ class _WorkerLoop:
         stop_requests = requested - {"checkpoint", "reserve"}
         return bool(stop_requests) or self._history.nonfinite_step is not None
 
-    def _get_work(self) -> Work:
+    def _get_work(self) -> StepInput:
         # The step begins first, because getting work can take time and draw random numbers.
         step = self._work_source.completed_steps
         self._clock.begin_step(synchronize=not self._worker.defers_reads)
@@ -666,14 +666,14 @@ class _WorkerLoop:
         self._runner.begin(step)
         return self._work_source.get_work()
 
-    def _step(self, work: Work) -> StepResult:
+    def _step(self, work: StepInput) -> StepResult:
         self._announce_pause(work.step)
         result = self._runner.run(work, self._work_source.recover)
         self._work_source.finish_work()
         self._complete_before_pause(work.step)
         return self._runner.end(work.step, result, self._clock)
 
-    def _commit(self, work: Work, result: StepResult) -> int | None:
+    def _commit(self, work: StepInput, result: StepResult) -> int | None:
         """Count the step, and return its index in the job. Return None if training has diverged."""
         is_observed = self._reporter.logs(work.step) or self._reporter.evaluates(work.step)
         synchronize = is_observed or not self._worker.defers_reads

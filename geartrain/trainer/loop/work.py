@@ -27,7 +27,7 @@ from geartrain.trainer.loop.settings import TrainingSettings
 
 
 @dataclass(frozen=True, kw_only=True)
-class Work:
+class StepInput:
     """One worker's part of a step.
 
     Attributes:
@@ -78,11 +78,11 @@ class WorkSource:
         worker = self._early_ending_worker
         return worker is not None and worker.has_completed_schedule(self._steps)
 
-    def get_work(self) -> Work:
+    def get_work(self) -> StepInput:
         """Return this worker's part of the next step. This may change the members, and so communicate."""
         step = self.completed_steps
         trains = self._rounds.begin_step(step)
-        return Work(step=step, batches=self._batches if trains else None, is_member=self._rounds.is_member)
+        return StepInput(step=step, batches=self._batches if trains else None, is_member=self._rounds.is_member)
 
     def finish_work(self) -> None:
         """Call as soon as the weights are updated, since this measures the worker's speed."""
@@ -96,7 +96,7 @@ class WorkSource:
         """Call instead of `commit` if the step has raised `RepeatStep`."""
         return
 
-    def commit(self, work: Work) -> None:
+    def commit(self, work: StepInput) -> None:
         """Advance `completed_steps` past `work`."""
         self.completed_steps = work.step + 1
 
