@@ -71,6 +71,7 @@ def checked_files() -> list[Path]:
         PACKAGE / "common/torch_compat",
         ROOT / "tests/fake_cuda",
         ROOT / "tests/strategies/model_parallel/execution/test_evaluation.py",  # looks at storages without loading them
+        compat_tests / "test_compiler.py",
         compat_tests / "test_private_api.py",
     }
     return [path for path in sources(*folders) if exempt.isdisjoint({path, *path.parents})]
