@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import sys
 from collections.abc import Iterator, Sequence, Sized
 from contextlib import ExitStack
@@ -177,24 +178,37 @@ class GeartrainTrainer(Trainer):
             return super().training_step(model, inputs, num_items_in_batch)
 
         factors = step.factors
+        num_items = [num_items_in_batch] * len(factors)
         if num_items_in_batch is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False:
-            # The micro-batches' losses add up to this worker's mean over its tokens.
-            num_items = float(num_items_in_batch)
-            job.set_loss_denominator(num_items)
-            factors = [float(factor > 0) for factor in factors]
-            if num_items == 0:
+            job.set_loss_denominator(float(num_items_in_batch))
+            if num_items_in_batch == 0:
                 num_items_in_batch = num_items_in_batch + 1
+            # A model may divide its loss by the items, or ignore them and return a mean, or do each for some terms.
+            # The Trainer adds up such means. The factors restore that sum, and cancel where the items are used.
+            factors = self._factors_of_means(job, step)
+            num_items = [_scale_items(num_items_in_batch, factor) for factor in factors]
         self.current_gradient_accumulation_steps = len(step.batches)
         self._earlier_loss = 0
         for index, batch in enumerate(step.batches):
             self.accelerator.sync_gradients = index == len(step.batches) - 1
             job.driver.dispatcher.backward.scale_gradients(factors[index])
             self._loss_factor = factors[index]
-            loss: Tensor = super().training_step(model, batch, num_items_in_batch)
+            loss: Tensor = super().training_step(model, batch, num_items[index])
             self._earlier_loss = self._earlier_loss + factors[index] * loss
         flos = [float(self.floating_point_ops(batch)) for batch in step.batches]
         self.current_flos += self._scale_to_job(sum(flos), step) - flos[0]  # the Trainer adds the first
         return self._earlier_loss
+
+    def _factors_of_means(self, job: AttachedJob, step: LoadedStep) -> list[float]:
+        """Return what each micro-batch's mean loss counts, if the main node's Trainer adds up one for each batch."""
+        assert job.ctx.elastic is not None and job.ctx.elastic.record is not None, "the job has assigned this step"
+        record = job.ctx.elastic.record
+        num_means: float = math.ceil(step.num_job_samples / (record.spec.loader_batch or step.num_job_samples))
+        # If it averages tokens, the Trainer multiplies every loss by its own processes.
+        num_means /= job.ctx.num_workers if self.args.average_tokens_across_devices else len(record.main.shards)
+        # The exchange weights this worker by its items. It cannot know the others', and assumes as many per sample.
+        own_fraction = max(1, sum(microbatch.num_counted for microbatch in step.microbatches)) / step.num_job_samples
+        return [num_means * microbatch.weight / own_fraction for microbatch in step.microbatches]
 
     def _scale_to_job(self, amount: float, step: LoadedStep) -> float:
         """Extrapolate from this node's samples to those of the whole step."""
@@ -443,3 +457,8 @@ class _HelperCallback(TrainerCallback):
         control.should_training_stop = job is not None and job.driver.progress.has_ended
 
     on_epoch_end = on_step_end
+
+
+def _scale_items(num_items: Any, factor: float) -> Any:
+    """A batch with a factor of 0 only pads the step."""
+    return num_items if factor in (0, 1) else num_items * factor

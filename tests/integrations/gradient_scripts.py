@@ -69,6 +69,23 @@ class SummedItems(Regression):
         return {"loss": super().forward(labels)["loss"] * len(labels) / num_items_in_batch}
 
 
+class IgnoredItems(Regression):
+    """Like BERT, it accepts the labels of the whole step, but returns a mean. So the Trainer adds up the means."""
+
+    accepts_loss_kwargs = True
+
+    def forward(self, labels, **options):
+        return super().forward(labels)
+
+
+class PartlySummedItems(SummedItems):
+    """Like a mixture of experts, it adds a mean to a loss that is divided by those labels."""
+
+    def forward(self, labels, num_items_in_batch):
+        mean = self.layers(INPUTS[labels]).square().mean()
+        return {"loss": super().forward(labels, num_items_in_batch)["loss"] + 0.5 * mean}
+
+
 def own_loop(recipe, model, strategy=None):
     """It clips scaled gradients with a scaled limit, and divides even a short step by the full accumulation."""
     optimizer = model.build_optimizer()

@@ -9,6 +9,8 @@ import torch
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
 from tests.integrations.gradient_scripts import (
+    IgnoredItems,
+    PartlySummedItems,
     Recipe,
     Regression,
     SameGradients,
@@ -47,7 +49,14 @@ def on_two_nodes(main, folder):
 
 @pytest.mark.parametrize(
     ("script", "model_class"),
-    [(own_loop, Regression), (lightning, Regression), (trainer, Regression), (trainer, SummedItems)],
+    [
+        (own_loop, Regression),
+        (lightning, Regression),
+        (trainer, Regression),
+        (trainer, SummedItems),
+        (trainer, IgnoredItems),
+        (trainer, PartlySummedItems),
+    ],
 )
 def test_a_short_last_accumulation_has_the_weight_of_the_plain_script(script, model_class, tmp_path):
     """Lightning divides that step's loss by three, and the Trainer by two or by its items."""
