@@ -116,6 +116,27 @@ def imitate_apple_gpu():
     devices.SINGLE_THREAD_DEVICE_TYPES.add("cuda")
 
 
+def test_a_mac_and_a_pc_cut_a_large_model_into_the_same_buckets(gpu_loops, tmp_path):
+    def node(index):
+        offload_plan.MAX_RESIDENT_NUMEL = 0
+        offload_plan._BUCKETS_PER_MODEL = 3
+        if index == 1:
+            imitate_apple_gpu()
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64)).cuda()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with activity.recording() as recorded, gt.attach(model, optimizer, strategy=LOOK_AHEAD) as job:
+            for _ in job.steps(6):
+                optimizer.zero_grad()
+                model(torch.ones(64, device="cuda")).square().mean().backward()
+                optimizer.step()
+        return recorded.threads, dict(job.ctx.elastic.rounds_by_num_nodes)
+
+    (_, pc_rounds), (mac_threads, mac_rounds) = run_job(tmp_path, node)
+    assert pc_rounds == mac_rounds == {2: 6}
+    assert mac_threads == {"MainThread"}
+
+
 @pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD, "diloco:period=4,codec=int8,delay=2"])
 def test_only_the_training_thread_uses_an_apple_gpu(strategy, gpu_loops, tmp_path):
     """The main node saves checkpoints, and sends its state to a node that joins late."""

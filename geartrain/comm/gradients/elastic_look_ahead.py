@@ -66,7 +66,6 @@ class ElasticLookAheadHooks(LookAheadHooks):
     ) -> None:
         # Only the training thread may use Apple's GPU, so the exchange works on copies in host memory.
         self._exchanges_copies = is_single_threaded(ctx.device)
-        may_offload = may_offload and not self._exchanges_copies
         super().__init__(parts, ctx, loop, bucket_size=bucket_size, may_offload=may_offload)
         self._buffer_guard = BufferGuard(loop.model)
         self._task = BackgroundCollectives(
@@ -83,6 +82,8 @@ class ElasticLookAheadHooks(LookAheadHooks):
         return specs
 
     def _offloads_buffers(self) -> bool:
+        if self._exchanges_copies:  # it still cuts the buckets of an offloaded model, as the other nodes do
+            return False
         nbytes = 2 * sum(parameter.nbytes for parameter in self.parameters)
         devices = {parameter.device for parameter in self.parameters}
         return super()._offloads_buffers() and not all(host_memory.has_room(device, nbytes) for device in devices)
