@@ -128,15 +128,16 @@ class ElasticSteps:
         if assignment is None:
             return None
 
+        assert self._node.record is not None, "this node is a member"
+        members = self._node.record.members
         if not self._has_joined and not self._node.is_main:
-            reseed(self._node.seed, progress.step)
+            # No two nodes join at the same place in the same step, and a seeded script repeats its noise.
+            reseed([member.id for member in members].index(self._node.id), progress.step)
         self._has_joined = True
         if assignment.local_position is not None:
             progress.position.move_in_local_data(assignment.local_position)
         if progress.plan.batch is None:
             return progress.whole_batch()
-        assert self._node.record is not None, "this node is a member"
-        members = self._node.record.members
         self.total_local_samples = sum(member.local_samples or 0 for member in members)
         self._report_shortfall(members, progress.plan.batch)
         keeps_pairs = all(member.stop % (2 * progress.plan.unit) == 0 for member in members)

@@ -95,6 +95,30 @@ def test_a_very_slow_node_stands_by_and_gets_the_final_model(standby_steps, job_
     assert_all_equal(run_nodes(script, job_server, tmp_path, join_step=1), epoch_loop(Unattached))
 
 
+def test_nodes_draw_other_noise_than_each_other_and_the_same_in_every_run(tmp_path):
+    def script(node):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        noise = []
+        with gt.attach(model, optimizer, strategy="ddp") as job:
+            for _ in job.steps(3):
+                noise.append(torch.rand(1))
+                model(noise[-1]).sum().backward()
+                optimizer.step()
+        return torch.cat(noise).tolist()
+
+    def run(folder):
+        with start_server(folder / "server", min_nodes=2) as server:
+            return [node.result for node in run_nodes(script, server, folder, join_step=None)]
+
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    main, other = run(tmp_path / "first")
+    assert main != other
+    assert run(tmp_path / "second") == [main, other]
+
+
 @pytest.mark.slow
 def test_a_shortfall_is_reported_until_a_node_joins(job_server, tmp_path):
     def script(node):
