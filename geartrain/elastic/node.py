@@ -196,7 +196,7 @@ class Node(ElasticNode):
 
     def _hash_shapes(self) -> str:
         model = self._setup.model
-        tensors = self._loop.tensors()
+        tensors = self._shared.tensors()
         trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
         shapes = [f"{name} {parameter.shape} {parameter.dtype}" for name, parameter in trained.items()]
         shapes += [f"{name} {tensors[name].shape}" for name in model.state_dict() if name in tensors]
@@ -443,7 +443,7 @@ class Node(ElasticNode):
     def _buffers(self) -> dict[str, Tensor]:
         """Return the tensors that belong to each replica, such as batch-norm statistics."""
         parameters = dict(self._setup.model.named_parameters(remove_duplicate=False))
-        tensors = self._loop.tensors()
+        tensors = self._shared.tensors()
         return {
             name: tensor for name, tensor in tensors.items() if name not in parameters and tensor.is_floating_point()
         }

@@ -21,6 +21,7 @@ from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.core.elastic import Loop, LoopSetup, load_optimizer_options, optimizer_options
 from geartrain.core.membership import SharedState
 from geartrain.core.model.local_shards import local_tensor
+from geartrain.core.model.quantized import quantized_entries
 from geartrain.elastic.admission import DownloadEstimate
 from geartrain.elastic.presence import DownloadRequest, worker_address
 from geartrain.elastic.protocol import JobLostError, random_id
@@ -55,14 +56,19 @@ class SharedTensors:
         self._loop = loop
         self._setup = setup
         self._strategies = strategies
+        self._quantized = quantized_entries(setup.model)
         check_state(self._training_state())
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return those of `Loop.tensors` that can differ between nodes."""
+        return {name: tensor for name, tensor in self._loop.tensors().items() if name not in self._quantized}
 
     def _training_state(self) -> dict[str, Any]:
         parameters = self._setup.model.named_parameters(remove_duplicate=False)
         trained = {name for name, parameter in parameters if parameter.requires_grad}  # the strategies have those
         return {
             **self._loop_state(),
-            "tensors": {name: tensor for name, tensor in self._loop.tensors().items() if name not in trained},
+            "tensors": {name: tensor for name, tensor in self.tensors().items() if name not in trained},
             "strategies": [strategy.shared_state_dict() for strategy in self._strategies],
         }
 
@@ -76,14 +82,14 @@ class SharedTensors:
     def pack(self, record: JobRecord, node_state: dict[str, Any]) -> PackedState:
         """Return the state of `record`. Once the job has ended, only the loop and its model matter."""
         if record.is_finished:
-            state = {**self._loop_state(), "tensors": self._loop.tensors()}
+            state = {**self._loop_state(), "tensors": self.tensors()}
         else:
             state = self._training_state()
         return pack_state({**state, "record": record.encode().decode(), "node": node_state}, self._frozen())
 
     def known(self) -> PackedState:
         """Return the tensors that need not travel to this worker."""
-        leaves = tree_leaves([self._loop.tensors(), self._training_state()])
+        leaves = tree_leaves([self.tensors(), self._training_state()])
         return known_tensors([leaf for leaf in leaves if isinstance(leaf, Tensor)], self._frozen())
 
     def load(self, state: dict[str, Any]) -> None:

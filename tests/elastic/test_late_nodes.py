@@ -2,8 +2,10 @@
 
 import copy
 import gc
+import sys
 import threading
 import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -160,17 +162,17 @@ class ResetsItsMoments(Script):
             self.optimizer.state[self.model[1].weight]["exp_avg"].zero_()
 
 
-def run_scripts(monkeypatch, script, strategy, *, num_members=1, needs_final_model=False):
+def run_scripts(monkeypatch, script, strategy, *, num_members=1, needs_final_model=False, models=None):
     """By default the late node gets no final model, which would hide a difference."""
     # The count is that of the process, and so includes the other node's collectives.
     monkeypatch.setattr(misuse, "num_collectives_started", lambda: 0)
-    model = build_model()
+    model, late_model = models or [build_model()] * 2
     with MemoryServer() as server:
         late = LateNode(monkeypatch, server, asks=ASKS)
         first = script(server.create_context(min_nodes=num_members), model, strategy, late.before_step)
         others = [script(server.create_context(), model, strategy) for _ in range(num_members - 1)]
         late.wait_until_due()
-        second = script(server.create_context(needs_final_model=needs_final_model), model, strategy)
+        second = script(server.create_context(needs_final_model=needs_final_model), late_model, strategy)
         for each in [first, second, *others]:
             each.future.result(PATIENCE)
         late.events = [event.kind for event in server.record.events]
@@ -268,6 +270,52 @@ def test_a_slow_download_is_measured_and_given_up(monkeypatch):
     assert (second.first_step, late.downloads) == (None, [])
     assert "postponed" in late.events
     assert torch.equal(*(parameters_to_vector(script.model.parameters()) for script in (first, second)))
+
+
+class Quantized(nn.Module):
+    """Like a layer of bitsandbytes, it saves entries that it cannot load. One is a number as text."""
+
+    def __init__(self, offset):
+        super().__init__()
+        codes = torch.arange(WIDTH * WIDTH).view(WIDTH, WIDTH) % 13
+        self.weight = nn.Parameter(codes.to(torch.uint8), requires_grad=False)
+        self.offset = offset
+
+    def _save_to_state_dict(self, destination, prefix, keep_vars):
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        destination[f"{prefix}weight.absmax"] = torch.full((WIDTH,), self.offset)
+        destination[f"{prefix}weight.quant_state"] = torch.tensor(list(str(self.offset).encode()), dtype=torch.uint8)
+
+    def forward(self, inputs):
+        return inputs @ ((self.weight - 6.0) * self.offset)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("strategy", ["ddp", "ddp:codec=int4,delay=1", "local_sgd:period=2"])
+def test_a_node_joins_with_quantized_weights_whose_scales_differ_in_the_last_bit(monkeypatch, strategy):
+    models = [nn.Sequential(Quantized(offset), build_model()) for offset in (0.01, 0.010000001)]
+    first, second, late = run_scripts(monkeypatch, Script, strategy, models=models, needs_final_model=True)
+    assert second.first_step is not None
+    assert (set(late.events) - {"left"}, len(late.downloads)) == ({"joined"}, 1)
+    assert torch.equal(*(parameters_to_vector(trained(script.model)) for script in (first, second)))
+
+
+@pytest.mark.newest_torch
+@pytest.mark.filterwarnings("ignore")
+def test_a_node_joins_with_a_four_bit_layer_of_bitsandbytes(monkeypatch):
+    monkeypatch.syspath_prepend(Path(sys.prefix, "optional"))  # see the Makefile
+    with monkeypatch.context() as patches:
+        patches.setitem(sys.modules, "kernels", None)  # bitsandbytes would download a kernel with it
+        import bitsandbytes
+
+    torch.manual_seed(0)
+    layer = bitsandbytes.nn.Linear4bit(WIDTH, WIDTH, bias=False, compute_dtype=torch.float32, quant_type="nf4")
+    model = nn.Sequential(layer.requires_grad_(False).to("cpu"), build_model())
+    assert "0.weight.absmax" in model.state_dict()
+    first, second, late = run_scripts(monkeypatch, Script, "ddp", models=[model, model], needs_final_model=True)
+    assert second.first_step is not None
+    assert (set(late.events) - {"left"}, len(late.downloads)) == ({"joined"}, 1)
+    assert torch.equal(*(parameters_to_vector(trained(script.model)) for script in (first, second)))
 
 
 class TaskNode(gt.Callback):

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from geartrain.core.elastic import adapt_option
 from geartrain.core.hooks import TrainingLoop
+from geartrain.core.model.quantized import quantized_entries
 
 _KERNEL_OPTIONS = ("fused", "foreach", "capturable")
 """The options of an optimizer that each node chooses for its own device."""
@@ -19,12 +20,14 @@ def model_and_optimizer_state(loop: TrainingLoop) -> dict[str, Any]:
     groups = []
     for group in saved["param_groups"]:
         groups.append({key: value for key, value in group.items() if key not in _KERNEL_OPTIONS})
-    return {"model": dict(loop.model.state_dict()), "optimizer": {"state": saved["state"], "param_groups": groups}}
+    quantized = quantized_entries(loop.model)
+    model = {key: value for key, value in loop.model.state_dict().items() if key not in quantized}
+    return {"model": model, "optimizer": {"state": saved["state"], "param_groups": groups}}
 
 
 def load_model_and_optimizer(loop: TrainingLoop, state: dict[str, Any]) -> None:
     """Restore the result of `model_and_optimizer_state`."""
-    loop.model.load_state_dict(state["model"])
+    loop.model.load_state_dict(state["model"], strict=not quantized_entries(loop.model))
     optimizer, saved = loop.optimizer, state["optimizer"]
     groups = []
     for own, group in zip(optimizer.param_groups, saved["param_groups"], strict=True):
