@@ -7,9 +7,25 @@ import ipaddress
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
+from geartrain.common.secret_patterns import find_secrets, looks_random
+
+REDACTED = "[redacted]"
+
+_MIN_KNOWN_LENGTH = 8  # a shorter value, such as "1", would match ordinary text
+_SECRET_NAME = re.compile(
+    r"(?:.*[-_.])?(?:passw(?:or)?d|passphrase|(?:api|access|secret|wandb)[-_]?key|(?:client|api)[-_]?secret"
+    r"|(?:hf|hub|huggingface|auth|access|api|github|wandb)[-_]?token)",
+    re.IGNORECASE,
+)
+_POSSIBLE_SECRET_NAME = re.compile(r".*(?:token|secret)|-*key", re.IGNORECASE)  # --eos_token is none
+_SWITCH_VALUES = {"", "true", "false", "yes", "no", "none", "null", "0", "1"}
+_SETTING = re.compile(
+    r"""(?:(?<![\w-])(--[\w.-]{1,64}) +|(?<![\w.-])([\w.-]{1,64})["']?(?:=|: ))(?=["']?([^\s"',&)}]{1,500}))""",
+    re.ASCII,
+)
 _BASE64_WORD = re.compile(r"[A-Za-z0-9_-]{24,}=*")
 _READABLE_TEXT = re.compile(rb"[ -~]{18}")
 _POSSIBLE_IP_ADDRESS = re.compile(r"\b\d+(?:\.\d+){3}\b|\b[0-9a-f]{4}:[0-9a-f:]*[0-9a-f]\b")
@@ -29,15 +45,67 @@ def _redact_word(match: re.Match[str]) -> str:
     for start in range(4):  # a fragment can begin anywhere in a group of four characters
         length = (len(word) - start) // 4 * 4
         if _READABLE_TEXT.search(base64.urlsafe_b64decode(word[start : start + length])):
-            return "[redacted]"
+            return REDACTED
     return match[0]
 
 
+def redact_secrets(text: str, known: Iterable[str] = ()) -> str:
+    """Remove invites, tokens, keys and passwords from `text`, and the values in `known` unless they are very short."""
+    return redact_invites(_redact_credentials(text, known, kept=()))
+
+
+def redact_arguments(arguments: Sequence[str], *, kept: Collection[str] = ()) -> list[str]:
+    """Return a command without its secrets, except those in `kept`. All other text stays exactly as it is."""
+    known = secret_values(os.environ)
+    redacted = []
+    for previous, argument in zip(["", *arguments], arguments, strict=False):
+        name, equals, value = argument.partition("=")
+        is_value = previous.startswith("-") and "=" not in previous and not argument.startswith("-")
+        if argument in kept or os.path.exists(argument):
+            redacted.append(argument)
+        elif is_value and _is_secret_setting(previous, argument):
+            redacted.append(REDACTED)
+        elif equals and name.startswith("-") and value not in kept and _is_secret_setting(name, value):
+            redacted.append(f"{name}={REDACTED}")
+        else:
+            redacted.append(_redact_credentials(argument, known, kept))
+    return redacted
+
+
+def secret_values(environment: Mapping[str, str]) -> list[str]:
+    """Return the values of the variables that hold secrets, such as HF_TOKEN."""
+    return [value for name, value in environment.items() if _is_secret_setting(name, value)]
+
+
+def _is_secret_setting(name: str, value: str) -> bool:
+    is_secret = _SECRET_NAME.fullmatch(name) or (_POSSIBLE_SECRET_NAME.fullmatch(name) and looks_random(value))
+    is_other_value = value.lower() in _SWITCH_VALUES or value.startswith(("--", REDACTED))
+    return bool(is_secret) and not is_other_value and not os.path.exists(value)
+
+
+def _redact_credentials(text: str, known: Iterable[str], kept: Collection[str]) -> str:
+    for value in sorted(known, key=len, reverse=True):
+        if len(value) >= _MIN_KNOWN_LENGTH and value not in kept:
+            text = text.replace(value, REDACTED)
+    data = text.encode(errors="surrogatepass")
+    text = data.decode("latin-1")  # so that positions in the text and in the bytes are the same
+    spans = [(secret.start, secret.end) for secret in find_secrets(data, is_strict=False)]
+    spans += [match.span(3) for match in _SETTING.finditer(text) if _is_secret_setting(match[1] or match[2], match[3])]
+    pieces = []
+    position = 0
+    for start, end in sorted(spans):
+        if text[start:end] not in kept:
+            if start >= position:
+                pieces += [data[position:start], REDACTED.encode()]
+            position = max(position, end)
+    return b"".join([*pieces, data[position:]]).decode(errors="replace" if pieces else "surrogatepass")
+
+
 def redact_for_sharing(text: str, secrets: Iterable[str] = ()) -> str:
-    """Remove invites, `secrets`, public IP addresses and the user's home folder from the text of a bug report."""
-    text = redact_invites(text)
+    """Remove credentials, `secrets`, public IP addresses and the user's home folder from the text of a bug report."""
+    text = redact_secrets(text)
     for secret in secrets:
-        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "[redacted]", text)
+        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", REDACTED, text)
     home = os.path.expanduser("~").rstrip(os.sep)
     if home:
         text = re.sub(rf"{re.escape(home)}(?!\w)", "~", text)
@@ -49,7 +117,7 @@ def _redact_public_address(match: re.Match[str]) -> str:
         address = ipaddress.ip_address(match[0])
     except ValueError:
         return match[0]
-    return "[redacted]" if address.is_global else match[0]
+    return REDACTED if address.is_global else match[0]
 
 
 @contextmanager
