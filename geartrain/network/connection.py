@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar
 
 import nats.errors
@@ -20,6 +20,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.network.discovery import ServerFinder
 from geartrain.network.invite import INVITE_HINT, SERVER_NAME, Invite, certificate_fingerprint
 
 logger = logging.getLogger(__name__)
@@ -28,6 +29,7 @@ NETWORK_ERRORS = (nats.errors.Error, OSError)
 
 _CHECK_SECONDS = 0.5
 _RETRY_SECONDS = 0.5
+_HEAD_START_SECONDS = 0.25  # of each address over the next one
 _PINGS_PER_PATIENCE = 6
 _BREAK_SECONDS = 2.5
 _MAX_PENDING_BYTES = 2**25
@@ -74,6 +76,12 @@ def subject(user: str, *tokens: object) -> str:
 class ServerConnection(Client):
     """A NATS connection that can be closed while the network is down."""
 
+    @property
+    def own_host(self) -> str:
+        """The IP address of this end of an open connection."""
+        transport: Any = self._transport
+        return str(transport._bare_io_writer.get_extra_info("sockname")[0])
+
     async def abort(self) -> None:
         """Close at once and discard unsent data. `close` would wait for the server to read it."""
         transport: Any = self._transport
@@ -86,7 +94,9 @@ class ServerConnection(Client):
 
 
 async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConnection:
-    """Connect to the invite's server. The connection does not reconnect by itself.
+    """Connect to the invite's server, at the first address that works. The connection does not reconnect by itself.
+
+    The password is sent only after the pinned certificate has been checked, so a wrong address does no harm.
 
     Args:
         name: Identifies the connection in the server's log.
@@ -96,7 +106,49 @@ async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConn
         InviteRejectedError: If the server has other credentials or another certificate.
         ConnectionError: If it cannot be reached.
     """
-    address = invite.address
+    finder = _shared_finder(invite)
+    attempts: dict[str, asyncio.Task[ServerConnection]] = {}
+    try:
+        while True:
+            address = next((address for address in finder.candidates() if address not in attempts), None)
+            if address is None:
+                finder.search()
+            else:
+                attempts[address] = asyncio.create_task(_connect_to(address, invite, name, echo))
+            pending = [attempt for attempt in attempts.values() if not attempt.done()]
+            if not pending:
+                raise _failure_of_all(invite, attempts)
+            await asyncio.wait(pending, timeout=_HEAD_START_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            for address, attempt in attempts.items():
+                if attempt.done() and (attempt.exception() is None or type(attempt.exception()) is InviteRevokedError):
+                    finder.last_working = address
+                    return attempts.pop(address).result()
+    finally:
+        await _abandon(list(attempts.values()))
+
+
+_shared_finder = lru_cache(maxsize=16)(ServerFinder)
+
+
+def _failure_of_all(invite: Invite, attempts: Mapping[str, asyncio.Task[ServerConnection]]) -> BaseException:
+    """Return the error of the invite's first address. At the others, a stranger's server is no surprise."""
+    error = attempts[invite.address].exception()
+    assert error is not None, "the caller would have returned the connection"
+    others = [address for address in attempts if address != invite.address]
+    if others and isinstance(error, ConnectionError):
+        return ConnectionError(f"{error} (also tried {', '.join(others)})")
+    return error
+
+
+async def _abandon(attempts: list[asyncio.Task[ServerConnection]]) -> None:
+    while pending := [attempt for attempt in attempts if attempt.cancel()]:  # nats-py swallows some cancellations
+        await asyncio.wait(pending, timeout=_CHECK_SECONDS)
+    for attempt in attempts:
+        if not attempt.cancelled() and attempt.exception() is None:
+            await attempt.result().abort()
+
+
+async def _connect_to(address: str, invite: Invite, name: str, echo: bool) -> ServerConnection:
     connection = ServerConnection()
     connecting = True
 

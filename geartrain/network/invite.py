@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import ipaddress
 import os
 import re
 import socket
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,7 +17,9 @@ from geartrain.common.output_files import write_private_file
 from geartrain.common.redaction import redact_invites
 
 INVITE_PREFIX = "gt1-"
-"""Its number is the version of the format."""
+"""Its number is the version of the format. Users' scripts search for it, to find invites and to hide them."""
+
+MAX_HOSTS = 8
 
 SERVER_NAME = "geartrain"
 """The name in the certificate. Nodes pin the certificate itself, so it stays valid if the server's address changes."""
@@ -27,12 +29,14 @@ OWNER = "owner"
 
 USER_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
 
-_MAX_INVITE_BYTES = 2**16
+_MAX_FILE_LENGTH = 2**20
+_MAX_INVITE_LENGTH = 2**12
 _FINGERPRINT_BYTES = 18
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(?P<port>[0-9]{1,5})")
 # Text and not packed bytes, because that is how `redact_invites` recognizes even a part of an invite.
-_FIELDS = re.compile(r"(\S+) (\S+) ([LH])([0-9]{1,6}) (\S+) (\S{24})")
-_NEWER_PREFIX = re.compile(r"(?:geartrain\s*join\s*)?gt([2-9]|[1-9][0-9]+)-")
+_FIELDS = re.compile(rb"([!-~]+):([0-9]{1,5}) ([!-~]+) ([LH])([0-9]{1,6}) ([!-~]+) ([A-Za-z0-9_-]{24})")
+_ANY_PREFIX = re.compile(r"gt[1-9][0-9]?-")
+_NOT_BASE64 = re.compile(r"[^A-Za-z0-9_-]+")
 INVITE_HINT = "  use the whole line that `geartrain invite` printed, or a file that contains it"
 
 
@@ -46,6 +50,7 @@ class Invite:
         user, token: The NATS user and its password. Every subject on which a node publishes contains its user.
         can_launch: Whether the user may start jobs. The server enforces that; this only allows a clear error.
         min_nodes: A main node waits while its job has fewer nodes.
+        other_hosts: Further names and IP addresses of the server, which has the same port on all.
 
     Raises:
         ConfigurationError: If the address or the user is invalid.
@@ -57,6 +62,7 @@ class Invite:
     token: str = field(repr=False)
     can_launch: bool = True
     min_nodes: int = 1
+    other_hosts: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.min_nodes < 1:
@@ -64,7 +70,15 @@ class Invite:
         _, port = split_address(self.address)
         if port == 0:
             raise ConfigurationError(f"invalid server address {self.address!r}; expected a port from 1 to 65535")
+        for address in self.addresses:
+            split_address(address)
         check_user_name(self.user)
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Each `HOST:PORT` of the server, beginning with `address`."""
+        _, port = split_address(self.address)
+        return (self.address, *(f"{host}:{port}" for host in self.other_hosts))
 
     @property
     def machine_name(self) -> str:
@@ -84,35 +98,48 @@ class Invite:
     def encode(self) -> str:
         """Return the invite as one line, which contains the credentials."""
         role = "L" if self.can_launch else "H"
-        fields = f"{self.address} {self.user} {role}{self.min_nodes} {self.token} {self.fingerprint}"
-        return INVITE_PREFIX + base64.urlsafe_b64encode(fields.encode()).decode().rstrip("=")
+        host, port = split_address(self.address)
+        hosts = ",".join([host, *self.other_hosts])
+        fields = f"{hosts}:{port} {self.user} {role}{self.min_nodes} {self.token} {self.fingerprint}"
+        return INVITE_PREFIX + _encode_base64(fields.encode())
 
     @classmethod
-    def parse(cls, line: str, source: str = "the invite") -> Invite:
-        """Invert `encode`. Raises `ConfigurationError`, which never quotes the line."""
-        # It may be the whole command that `geartrain invite` has printed, which a mail program may have wrapped.
-        line = "".join(line.split()).removeprefix("geartrainjoin")
-        if _NEWER_PREFIX.match(line):
+    def parse(cls, text: str, source: str = "the invite") -> Invite:
+        """Return the result of `encode` that is somewhere in `text`. Raises `ConfigurationError` without quoting it."""
+        # A mail program may have wrapped the line, and put quotation marks before each part.
+        text = _NOT_BASE64.sub("", text)
+        starts = [prefix.end() for prefix in re.finditer(INVITE_PREFIX, text)]
+        invites = {cls._decode(text[start : start + _MAX_INVITE_LENGTH]) for start in starts}
+        found = [invite for invite in invites if invite is not None]
+        if len(found) > 1:
+            raise ConfigurationError(
+                f"{source} is ambiguous: there are {len(found)} invites\n  keep only this machine's"
+            )
+        if found:
+            return found[0]
+        if not starts and _ANY_PREFIX.search(text):
             raise FormatVersionError(f"{source} is from a newer geartrain\n  upgrade geartrain to use it")
-        fields = None
-        if line.startswith(INVITE_PREFIX):
-            with suppress(ValueError):
-                fields = _FIELDS.fullmatch(base64.urlsafe_b64decode(line.removeprefix(INVITE_PREFIX) + "==").decode())
-        if fields is None:
-            raise ConfigurationError(f"{source} is incomplete or damaged\n{INVITE_HINT}")
-        address, user, role, min_nodes, token, fingerprint = fields.groups()
-        return cls(address, fingerprint, user, token, can_launch=role == "L", min_nodes=int(min_nodes))
+        raise ConfigurationError(f"{source} is incomplete or damaged\n{INVITE_HINT}")
+
+    @classmethod
+    def _decode(cls, text: str) -> Invite | None:
+        """Return the invite with which `text` begins. Its last field has a fixed length, so any text may follow."""
+        fields = _FIELDS.match(base64.urlsafe_b64decode(text + "A" * (-len(text) % 4)))
+        if fields is None or not text.startswith(_encode_base64(fields[0])):
+            return None
+        hosts, port, user, role, min_nodes, token, fingerprint = (field.decode() for field in fields.groups())
+        host, *others = hosts.split(",")
+        return cls(f"{host}:{port}", fingerprint, user, token, role == "L", int(min_nodes), tuple(others))
 
     @classmethod
     def load(cls, source: str | os.PathLike[str]) -> Invite:
-        """Return the invite given as its line or as the path of its file. Raises `ConfigurationError`."""
+        """Return the invite in a text, or in the file with that path. Raises `ConfigurationError`."""
         text = os.fspath(source)
-        is_line = INVITE_PREFIX in text or _NEWER_PREFIX.match(text)
-        if is_line and not os.path.exists(os.path.expanduser(text)):
+        if _ANY_PREFIX.search(text) and not os.path.exists(os.path.expanduser(text)):
             return cls.parse(text)
         try:
-            with Path(text).expanduser().open(encoding="utf-8-sig", errors="replace") as file:
-                line = file.read(_MAX_INVITE_BYTES)
+            with Path(text).expanduser().open(encoding="ascii", errors="replace") as file:
+                line = file.read(_MAX_FILE_LENGTH)
         except OSError as error:
             path = redact_invites(text)  # it may be an invite that has lost its beginning
             raise ConfigurationError(f"cannot read the invite {path}: {error.strerror}\n{INVITE_HINT}") from None
@@ -132,6 +159,18 @@ def check_user_name(name: str) -> None:
 def certificate_fingerprint(certificate: bytes) -> str:
     """Return the `Invite.fingerprint` of a certificate in DER format."""
     return base64.urlsafe_b64encode(hashlib.sha256(certificate).digest()[:_FINGERPRINT_BYTES]).decode()
+
+
+def _encode_base64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host of `split_address` always means this machine."""
+    try:
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def split_address(address: str) -> tuple[str, int]:

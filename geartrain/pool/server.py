@@ -49,8 +49,8 @@ def serve(address: str | None = None, folder: str | os.PathLike[str] | None = No
 
     Args:
         address: `HOST` or `HOST:PORT` at which other machines reach this one. Port 0 picks a free port. By default, the
-            last one that was given, or else this machine's IP address. The server listens on all interfaces, unless
-            this is a loopback address.
+            last one that was given. Invites also carry this machine's IP addresses and name, and the server listens
+            on all interfaces, unless this is a loopback address.
         folder: The pool's local folder. By default, that of the commands `invite`, `join` and `run`.
         min_nodes: A main node with the server's own invite waits while its job has fewer nodes.
 
@@ -107,7 +107,7 @@ class JobServer:
             return invite
         # From behind NAT, a machine may be unable to reach its own public address.
         host = listening_interface(load_credentials(self._credentials_path).host).replace(ALL_INTERFACES, LOOPBACK)
-        return replace(invite, address=f"{host}:{split_address(invite.address)[1]}")
+        return replace(invite, address=f"{host}:{split_address(invite.address)[1]}", other_hosts=())
 
     def offline_invite(self) -> Invite:
         """Return an invite with which a main node trains alone, for when the server cannot start."""

@@ -6,6 +6,8 @@ import json
 import os
 import signal
 import subprocess
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -45,6 +47,7 @@ class RunningServer(BaseModel):
     start_time: float
     listen_address: str
     is_background: bool
+    has_companion: bool = False
 
 
 class ServerProcess:
@@ -67,7 +70,7 @@ class ServerProcess:
             if self._record_path.exists():  # checked afterwards, since `serve --stop` may delete it at any time
                 raise
             return None
-        return process if _is_alive(process) else None
+        return process if is_alive(process) else None
 
     @contextmanager
     def start(
@@ -98,6 +101,7 @@ class ServerProcess:
                 is_background=is_background,
             )
             write_private_file(self._record_path, POOL.dump(process))
+            self._start_companion(process, credentials)
             yield child
             cleanup.pop_all()
 
@@ -109,7 +113,8 @@ class ServerProcess:
         self._write_config(credentials, running.listen_address)
         offset = self.log_path.stat().st_size
         os.kill(running.pid, signal.SIGHUP)
-        self._wait_for_log(b"Reloaded server configuration", offset, lambda: _is_alive(running), "failed to reload")
+        self._wait_for_log(b"Reloaded server configuration", offset, lambda: is_alive(running), "failed to reload")
+        self._start_companion(running, credentials)
 
     def stop(self) -> bool:
         """Stop the server, and return whether it was running."""
@@ -120,7 +125,7 @@ class ServerProcess:
         deadline = time.monotonic() + _STOP_SECONDS
         with suppress(ProcessLookupError):
             os.kill(running.pid, signal.SIGTERM)
-            while _is_alive(running):
+            while is_alive(running):
                 if time.monotonic() > deadline:
                     os.kill(running.pid, signal.SIGKILL)
                 time.sleep(0.02)
@@ -130,6 +135,22 @@ class ServerProcess:
         """Raise `RunError` for a server that has ended with `code`, unless `stop` has ended it."""
         if self._record_path.exists():
             raise self._failure(f"was killed by signal {-code}" if code < 0 else f"exited with code {code}")
+
+    def _start_companion(self, running: RunningServer, credentials: Credentials) -> None:
+        """Start `geartrain.pool.companion` once there are other machines. It ends with the server."""
+        if running.has_companion or len(credentials.users) == 1:
+            return
+        write_private_file(self._record_path, POOL.dump(running.model_copy(update={"has_companion": True})))
+        log_path = self._folder / "companion.log"
+        with wrap_write_errors(log_path), log_path.open("wb") as log:
+            child = subprocess.Popen(
+                [sys.executable, "-P", "-m", "geartrain.pool.companion", self._folder.parent, str(running.pid)],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        threading.Thread(target=child.wait, name="pool's companion", daemon=True).start()
 
     def _write_config(self, credentials: Credentials, listen_address: str) -> None:
         users = [
@@ -160,7 +181,8 @@ def _start_time(pid: int) -> float:
     return float(psutil.Process(pid).create_time() - psutil.boot_time())
 
 
-def _is_alive(process: RunningServer) -> bool:
+def is_alive(process: RunningServer) -> bool:
+    """Return whether the process of a record still runs."""
     try:
         is_same = abs(_start_time(process.pid) - process.start_time) < 2
         found = psutil.Process(process.pid)

@@ -13,7 +13,7 @@ from geartrain.common.output_files import write_private_file
 from geartrain.common.stored_formats import POOL
 from geartrain.network.connection import subject
 from geartrain.network.invite import OWNER, SERVER_NAME, Invite, certificate_fingerprint
-from geartrain.pool.addresses import own_ip_address
+from geartrain.pool.addresses import hosts_for_invite
 
 # Neither a node's wrong clock nor an expiry may end a job.
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)
@@ -51,8 +51,9 @@ class Credentials(BaseModel):
     def invite_of(self, name: str) -> Invite:
         """Return the invite of a user."""
         user = self.users[name]
-        address = f"{self.host or own_ip_address()}:{self.port}"
-        return Invite(address, self.fingerprint, name, user.token, can_launch=user.can_launch)
+        host, *others = hosts_for_invite(self.host)
+        address = f"{host}:{self.port}"
+        return Invite(address, self.fingerprint, name, user.token, user.can_launch, other_hosts=tuple(others))
 
     def permissions_of(self, name: str) -> dict[str, list[str]]:
         """Return the subjects that a user may use; see `subject`. Nobody can speak in the name of another."""

@@ -29,6 +29,7 @@ def pytest_configure(config: pytest.Config) -> None:
     pool = tempfile.mkdtemp(prefix="geartrain-pool-")  # never the user's own
     config.add_cleanup(lambda: shutil.rmtree(pool, ignore_errors=True))
     os.environ["GEARTRAIN_POOL"] = pool
+    os.environ["GEARTRAIN_DISCOVERY"] = "0"  # tests switch mDNS on only in their own network namespaces
     if config.getoption("tier") != "quick":
         # Keep model traces out of the user's cache. File names encode their inputs, so none can be stale.
         os.environ["XDG_CACHE_HOME"] = str(Path(tempfile.gettempdir()) / f"geartrain-tests-{os.getuid()}")

@@ -39,7 +39,6 @@ MISTYPED = {
     "without its end": LINE[:-9],
     "only its end": LINE[-90:],
     "with a gap": LINE[:12] + LINE[13:],
-    "in quotes": f"'{LINE}'",
     "wrapped": "\n".join(textwrap.wrap(LINE[3:], 79, break_on_hyphens=False)),
 }
 

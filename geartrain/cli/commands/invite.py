@@ -33,7 +33,9 @@ def invite(
     The first invite creates the pool, and starts its server in the background. Only that command goes to standard
     output. The same name gives the same invite again, until it is revoked.
     """
-    from geartrain.network.invite import check_user_name, split_address
+    from geartrain.network.invite import check_user_name, is_loopback, split_address
+    from geartrain.pool import wsl
+    from geartrain.pool.addresses import own_ip_addresses
 
     server = geartrain.JobServer()
     if revoke:
@@ -52,11 +54,16 @@ def invite(
     rights = "read your jobs' code, data and models"
     if created.can_launch:
         rights = "run code on every machine that has joined"
-    print_notes(
-        "",
-        f"Keep it secret: it lets anyone {rights}.",
-        f"{name} must reach TCP port {port} at {host}. If it needs another address, repeat this with --address.",
-    )
+    print_notes("", f"Keep it secret: it lets anyone {rights}.")
+    if wsl.is_wsl() and not is_loopback(host):
+        print_notes("")
+        for step in wsl.steps_to_open_port(name, next(iter(own_ip_addresses()), host), port):
+            typer.echo(step.terminal_text(), err=True)
+    else:
+        hosts = " or ".join([host, *created.other_hosts])
+        print_notes(
+            f"{name} must reach TCP port {port} at {hosts}. If it needs another address, repeat this with --address."
+        )
 
 
 COMMAND = CommandSpec(

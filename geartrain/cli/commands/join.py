@@ -25,10 +25,10 @@ WorkersFlag = Annotated[
 
 def join(
     invite: Annotated[
-        str | None,
+        list[str] | None,
         typer.Argument(
             metavar="[INVITE]",
-            help="The invite from `geartrain invite`, or its path. Default: the last one.",
+            help="The invite from `geartrain invite`, with any text around it, or its path. Default: the last one.",
             show_default=False,
         ),
     ] = None,
@@ -44,7 +44,7 @@ def join(
     from geartrain.pool.machine import Machine
 
     server = geartrain.JobServer()
-    loaded = server.machine_invite() if invite is None else geartrain.Invite.load(invite)
+    loaded = server.machine_invite() if not invite else geartrain.Invite.load(" ".join(invite))
     if loaded is None:
         raise ConfigurationError(
             "this machine has not joined a pool yet\n"

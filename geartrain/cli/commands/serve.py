@@ -18,7 +18,7 @@ AddressFlag = Annotated[
     str | None,
     typer.Option(
         metavar="HOST[:PORT]",
-        help="Where other machines reach this one. It is remembered. Default: its IP address, and port 4333.",
+        help="Where other machines reach this one. It is remembered. Default: all its addresses, and port 4333.",
     ),
 ]
 
