@@ -132,6 +132,11 @@ def _add_trainings(record: dict[str, Any]) -> dict[str, Any]:
     return {**record, "trainings": None}
 
 
+def _add_searched_files(record: dict[str, Any]) -> dict[str, Any]:
+    """Version 2 searched only small files for secrets."""
+    return {**record, "searched": {}}
+
+
 CHECKPOINT = StoredFormat(description="checkpoint", oldest=8)
 """`checkpoint.json`, whose version also stands for the other files of its folder."""
 
@@ -156,5 +161,5 @@ STATE_FOLDER = StoredFormat(description="strategy state")
 POOL = StoredFormat(description="pool file")
 """The credentials of a pool's server, and the note about its process."""
 
-LAST_RUN = StoredFormat(description="record of the last run", migrations=(_add_trainings,))
+LAST_RUN = StoredFormat(description="record of the last run", migrations=(_add_trainings, _add_searched_files))
 """What `geartrain run` remembers of a working folder."""

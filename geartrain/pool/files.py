@@ -128,6 +128,14 @@ class FileCache:
 
         await _run_all(work() for _ in range(_PARALLEL_REQUESTS))
 
+    async def read(self, content: FileContent) -> bytes:
+        """Download a content that must not be stored. Raises `RunError` if it has another hash."""
+        requests = (ChunkRequest(sha256=content.sha256, offset=start) for start in range(0, content.size, CHUNK_BYTES))
+        data = b"".join([await self._request(request) for request in requests])
+        if hashlib.sha256(data).hexdigest() != content.sha256:
+            raise RunError("the list of files was damaged on the way")
+        return data
+
     def handle_answer(self, answer: bytes) -> None:
         """Process a message from the job's launcher."""
         request, _, data = answer.partition(b"\n")
@@ -198,7 +206,7 @@ def unpack(manifest: Manifest, cache: FileCache, folder: Path) -> None:
         for name in Manifest.model_validate_json(record.read_bytes()).files:
             _remove(_path_inside(folder, name))
     _remove(record)
-    record.write_bytes(manifest.replace(environment={}).encode())
+    record.write_bytes(manifest.replace(environment={}, command=("",)).encode())
     for name, content in manifest.files.items():
         path = _path_inside(folder, name)
         path.parent.mkdir(parents=True, exist_ok=True)

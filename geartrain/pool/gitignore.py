@@ -44,6 +44,25 @@ class _Rule:
     needs_folder: bool
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Filter:
+    """Skips the rules for names with one expression. A usual file has a hundred, and most names match none."""
+
+    rules: list[_Rule]
+    path_rules: list[_Rule]
+    any_name: re.Pattern[str]
+
+    @classmethod
+    def of(cls, rules: list[_Rule], flags: int) -> _Filter:
+        names = "|".join(f"(?:{rule.regex.pattern})" for rule in rules if rule.base is None)
+        names = re.sub(r"\(\?P<\w+>", "(?:", names)  # a group's name may not repeat
+        path_rules = [rule for rule in rules if rule.base is not None]
+        return cls(rules=rules, path_rules=path_rules, any_name=re.compile(names, flags))
+
+    def candidates(self, name: str) -> list[_Rule]:
+        return self.rules if self.any_name.fullmatch(f"x/{_composed(name)}") else self.path_rules
+
+
 class GitIgnore:
     """What git ignores in `folder`, which need not be in a repository.
 
@@ -60,6 +79,7 @@ class GitIgnore:
         self._folder = folder.resolve()
         self.tracked = _tracked_names(self._folder)
         self._exempt = set(self.tracked)  # also from the repositories below the folder
+        self._filters: dict[int, _Filter] = {}
         settings = _read_settings(self._folder)
         self._flags = re.IGNORECASE if settings.get("ignorecase", "").lower() in ("true", "yes", "on", "1") else 0
 
@@ -84,15 +104,25 @@ class GitIgnore:
         return self._is_matched(name) and _composed(name) not in self._exempt
 
     def _is_matched(self, name: str) -> bool:
-        rules = self._rules_inside(name.rpartition("/")[0])
-        return rules is None or _is_ignored(rules, self._folder / name)
+        folder, _, last = name.rpartition("/")
+        rules = self._rules_inside(folder)
+        if rules is None:
+            return True
+        if id(rules) not in self._filters:  # folders without rules of their own share a list
+            self._filters[id(rules)] = _Filter.of(rules, self._flags)
+        candidates = self._filters[id(rules)].candidates(last)
+        return bool(candidates) and _is_ignored(candidates, os.path.join(self._folder, name))
 
     def _rules_inside(self, name: str) -> list[_Rule] | None:
         """Return the rules for the entries of a folder, or None if it is ignored, which no rule can undo."""
         if name not in self._rules:
             folder = self._folder / name
             outer = self._rules_inside(name.rpartition("/")[0])
-            self._rules[name] = None if outer is None or self._is_matched(name) else outer + self._rules_of(folder)
+            if outer is None or self._is_matched(name):
+                self._rules[name] = None
+            else:
+                own = self._rules_of(folder)
+                self._rules[name] = outer + own if own else outer
             if os.path.exists(folder / ".git"):
                 self._exempt |= {f"{name}/{inner}" for inner in _tracked_names(folder)}
         return self._rules[name]
@@ -131,13 +161,13 @@ def _parse_rule(line: str, folder: Path, flags: int) -> Iterator[_Rule]:
         yield _Rule(base=base, regex=regex, is_negated=line.startswith("!"), needs_folder=line.endswith("/"))
 
 
-def _is_ignored(rules: list[_Rule], path: Path) -> bool:
+def _is_ignored(rules: list[_Rule], path: Path | str) -> bool:
     """The last rule that matches decides."""
     text = _composed(str(path))
     name = f"x/{text.rpartition('/')[2]}"
     for rule in reversed(rules):
         is_match = rule.regex.fullmatch(name if rule.base is None else f"x/{text[len(rule.base) :]}")
-        if is_match and (not rule.needs_folder or (os.path.isdir(path) and not path.is_symlink())):
+        if is_match and (not rule.needs_folder or (os.path.isdir(path) and not os.path.islink(path))):
             return not rule.is_negated
     return False
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
-import shlex
 import signal
 import tempfile
 import time
@@ -25,11 +23,10 @@ from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import PersistentConnection, subject
 from geartrain.network.invite import Invite
 from geartrain.pool.environment import RESUME_VARIABLE, script_environment
-from geartrain.pool.files import FileSource, KnownHash
-from geartrain.pool.messages import ChunkRequest, JobOffer, Manifest
-from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python, is_python
-from geartrain.pool.run_record import RecordFile, RunRequest
-from geartrain.pool.selection import FileSelection
+from geartrain.pool.files import FileSource
+from geartrain.pool.messages import ChunkRequest, JobOffer
+from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python
+from geartrain.pool.shipment import Shipment
 from geartrain.pool.speedup import SpeedupMeter
 
 _OFFER_SECONDS = 0.1
@@ -38,33 +35,24 @@ _CONNECT_SECONDS = 1.5
 _PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
 _POLL_SECONDS = 0.05
 _QUIET_SECONDS = 5.0
-_LAST_SAVE_NS = 30 * 10**9  # for which a script may still write after its launcher was killed
 _FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGWINCH", "SIGCONT")
 
 
 class Launcher:
-    """One job. The constructor reads its files, and raises `ConfigurationError` if there are too many.
+    """One job.
 
     Args:
-        node_command: What the other machines run.
         say: Shows a line to the user.
     """
 
-    def __init__(
-        self, invite: Invite, request: RunRequest, node_command: Sequence[str], say: Callable[[str], None]
-    ) -> None:
-        self._invite = replace(invite, min_nodes=request.min_nodes)
-        self._request = request
-        self._node_command = node_command
+    def __init__(self, invite: Invite, shipment: Shipment, say: Callable[[str], None]) -> None:
+        self._request = shipment.request
+        self._invite = replace(invite, min_nodes=self._request.min_nodes)
+        self._shipment = shipment
         self._say = say
-        self._record_file = RecordFile.of_working_folder(request.command_hash)
-        if self._record_file.read().open_run is not None:
-            self._remember_outputs(until_ns=self._record_file.path.stat().st_mtime_ns + _LAST_SAVE_NS)
-        last_run = self._record_file.read()
-        self._selection = self._select_files(last_run.outputs)
-        self._selection.check_size()
+        self._record_file = shipment.record_file
         self._source = FileSource()
-        self._manifest = self._create_manifest(last_run.hashes)
+        self._manifest = shipment.create_manifest(self._source)
         content = self._source.add_bytes(self._manifest.encode())
         self._offer = JobOffer(id=random_id(), project=self._record_file.path.stem, manifest=content)
 
@@ -84,24 +72,6 @@ class Launcher:
         # Offers must not wait behind the files of a machine that joins late.
         requests = {subject("*", "request", invite.user): self._handle_request}
         self._file_connection = PersistentConnection(invite, "launcher's files", requests, _PATIENCE_SECONDS)
-
-    def _select_files(self, outputs: dict[str, int]) -> FileSelection:
-        request = self._request
-        arguments = list(self._node_command)
-        if is_python(arguments[0]):
-            arguments[0] = "python"
-        return FileSelection(Path.cwd(), arguments, include=request.include, exclude=request.exclude, outputs=outputs)
-
-    def _create_manifest(self, hashes: dict[str, KnownHash]) -> Manifest:
-        for name in self._request.variables:
-            if name not in os.environ:
-                raise ConfigurationError("cannot send the variable {!r}, because it is not set; give its name", name)
-        return Manifest(
-            command=tuple(self._selection.arguments),
-            files=self._source.add_files(self._selection.files, hashes),
-            environment={name: os.environ[name] for name in self._request.variables},
-            strategy=self._request.strategy,
-        )
 
     async def run(self, command: Sequence[str], *, resume: bool) -> int:
         """Run `command` here, and return its exit code. Raises `ConfigurationError` if the job cannot start."""
@@ -148,9 +118,8 @@ class Launcher:
             self._say(f"starting here and on {', '.join(sorted(self._machines))}, with {len(files)} file(s) ({size})")
         else:
             self._say("starting alone; no other machine of the pool is online yet")
-        if self._selection.secrets:
-            names = shlex.join(sorted(self._selection.secrets)[:5])
-            self._say(f"not sending what looks like a secret: {names} (see `geartrain run --include`)")
+        if secrets := self._shipment.describe_secrets():
+            self._say(f"not sending {secrets}; see --dry-run")
 
     async def _run_script(self, command: list[str], folder: Path, resume: bool) -> int:
         if command[0].endswith(".py"):
@@ -190,21 +159,20 @@ class Launcher:
             await asyncio.wait_for(self._connection.flush(), _CONNECT_SECONDS)
 
     def _remember_start(self, *, resume: bool) -> None:
-        listing = self._selection.listing()
         with self._record_file.edit() as record:
             if record.last_run is None or record.last_run.command != self._request.command:
                 record.is_new_experiment = not resume
             record.last_run = self._request
-            record.open_run = listing
+            record.outputs = self._shipment.outputs
+            record.open_run = self._shipment.selection.listing()
             record.hashes = self._source.hashes
+            record.searched = self._shipment.search.clean
 
-    def _remember_outputs(self, until_ns: float = math.inf) -> None:
+    def _remember_outputs(self) -> None:
         # The script may have deleted anything.
         with suppress(OSError, GeartrainError), self._record_file.edit() as record:
-            if record.open_run is not None:
-                outputs = record.outputs | self._select_files(record.outputs).outputs_since(record.open_run, until_ns)
-                record.outputs = {name: time for name, time in outputs.items() if os.path.exists(name)}
-                record.open_run = None
+            record.outputs = self._shipment.find_outputs(record)
+            record.open_run = None
 
     def _handle_record(self, message: Msg) -> None:
         self._record_payload = message.data or self._record_payload  # a fast job sends too many to parse them all
@@ -233,11 +201,7 @@ class Launcher:
             return
         if report.error is not None:
             lines = [f"{name} failed, and will try again; the job continues", report.error]
-            for word in sorted(self._selection.unsent):
-                if word in report.error:
-                    lines.append(f"{word} was not sent; to send it, use `geartrain run --include {word}`")
-            if "No module named" in report.error and "PYTHONPATH" in os.environ.keys() - self._manifest.environment:
-                lines.append("or, if it is on your PYTHONPATH, use `geartrain run --env PYTHONPATH`")
+            lines += self._shipment.advise(report.error)
             self._say_once("\n  ".join(lines))
         elif report.state == "receiving files":
             since = self._receiving_since.setdefault(name, time.monotonic())

@@ -19,6 +19,7 @@ from pydantic import ValidationError
 
 from geartrain.common.errors import ConfigurationError, GeartrainError, RunError
 from geartrain.common.number_format import format_duration
+from geartrain.common.redaction import redact_secrets
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
 from geartrain.elastic.presence import MachineReport
@@ -215,16 +216,13 @@ class Machine:
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
     async def _receive(self, job: _Job, folder: Path) -> Manifest:
-        await self._cache.fetch({"the list of files": job.offer.manifest})
-        path = self._cache.path(job.offer.manifest)
         try:
-            manifest = Manifest.model_validate_json(path.read_bytes())
+            manifest = Manifest.model_validate_json(await self._cache.read(job.offer.manifest))
         except ValidationError as error:
             raise RunError("the job was refused: {}", error.errors()[0]["msg"]) from None
-        finally:
-            path.unlink()  # it may hold the user's variables
         missing = self._cache.missing(manifest.files)
-        self._say(f"{job.launcher_name} runs: {shlex.join(manifest.command)}")
+        command = redact_secrets(shlex.join(manifest.command), manifest.secret_values)
+        self._say(f"{job.launcher_name} runs: {command}")
         if missing:
             size = format_size(sum(content.size for content in missing.values()))
             self._say(f"Receiving {len(missing)} of {len(manifest.files)} file(s) ({size}).")
@@ -271,7 +269,7 @@ class Machine:
             script.kill()
         code = script.poll()
         if code and not end_file.exists():
-            raise RunError("{}", describe_failure(log_path, code, command[0]))
+            raise RunError("{}", redact_secrets(describe_failure(log_path, code, command[0]), manifest.secret_values))
 
 
 def describe_failure(log_path: Path, code: int, program: str) -> str:

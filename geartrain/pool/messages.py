@@ -7,6 +7,7 @@ from typing import Annotated
 from pydantic import AfterValidator, Field, NonNegativeInt
 
 from geartrain.common.job_record import Identifier, Message
+from geartrain.common.redaction import secret_values
 
 CHUNK_BYTES = 2**18
 
@@ -30,7 +31,7 @@ class FileContent(Message):
 
 
 class Manifest(Message):
-    """What a machine needs in order to help with a job. It is sent like a file.
+    """What a machine needs in order to help with a job. It is sent like a file, but never stored.
 
     Attributes:
         command: Runs in the folder with the files. A first word "python" stands for the machine's own interpreter.
@@ -42,6 +43,11 @@ class Manifest(Message):
     files: dict[Annotated[str, AfterValidator(check_relative_path)], FileContent]
     environment: dict[str, str] = Field(default_factory=dict)
     strategy: str | None = None
+
+    @property
+    def secret_values(self) -> list[str]:
+        """What a machine must not print: the secrets among the variables, which the command may repeat."""
+        return secret_values(self.environment)
 
 
 class JobOffer(Message):

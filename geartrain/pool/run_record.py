@@ -68,6 +68,7 @@ class LastRunRecord(BaseModel, extra="forbid"):
         is_new_experiment: Whether the command of `last_run` was first started without `--resume`.
         open_run: The files from before a run whose outputs have not been noted, as after a power cut. That run was
             last alive at the modification time of the record.
+        searched: The `SecretSearch.clean` of the last run.
         trainings: In their order. None if a record of format 1 has them in another file; use `read_trainings`.
     """
 
@@ -76,6 +77,7 @@ class LastRunRecord(BaseModel, extra="forbid"):
     open_run: FileListing | None = None
     outputs: dict[str, int] = {}
     hashes: dict[str, KnownHash] = {}
+    searched: dict[str, str] = {}
     trainings: list[NotedTraining] | None = []
 
     def read_trainings(self) -> list[NotedTraining]:

@@ -8,14 +8,15 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatch
+from fnmatch import fnmatch, translate
+from itertools import pairwise
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_size
-from geartrain.network.invite import INVITE_PREFIX
 from geartrain.pool.gitignore import GitIgnore
 from geartrain.pool.messages import check_relative_path
+from geartrain.pool.secret_files import SecretSearch, has_secret_name
 
 MAX_BYTES = 500_000_000
 MAX_FILES = 20_000
@@ -29,14 +30,17 @@ _SOURCE_SUFFIXES = (".py", ".sh", ".toml", ".yaml", ".yml", ".ipynb")
 _ENVIRONMENT_MARKERS = {"pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"}
 _OUTPUT_MARKERS = {".geartrain-files", "trainer_state.json", "training_args.bin"}
 _GENERATED_NAMES = ("__pycache__", "node_modules", "wandb", "mlruns", "lightning_logs", "*.tfevents.*", "*.ckpt")
+_GENERATED_NAME = re.compile("|".join(map(translate, _GENERATED_NAMES)))
 
-_SECRET_NAMES = (".env*", "*.env", "*.key", "*.p12", "*.pfx", ".*rc", "*credentials*", "*secret*", "kaggle.json")
-_SECRET_CONTENT = re.compile(
-    rb"PRIVATE KEY( BLOCK)?-----(\s|\\n)+[\w+/:-]{10}"
-    rb"|" + INVITE_PREFIX.encode() + rb"[\w-]{64}"
-    rb"|\b(hf_|ghp_|github_pat_|sk-proj-|sk-ant-)[\w-]{30}"
+# An argument may name an ignored path because the script reads it, or because it writes there.
+_OUTPUT_OPTION = re.compile(
+    r"(?:.*[-_.])?(?:(?:o|out|outputs?|save|logs?|logging|results?)(?:[-_]?(?:dir|folder|path|file|root|to))?"
+    r"|(?:checkpoints?|ckpt|work|runs?|exp|experiment|default_root)[-_]?(?:dir|folder))"
 )
-_MAX_SECRET_BYTES = 2**16
+_INPUT_OPTION = re.compile("data|model|from|load|init|input|resume|train|config")
+_OUTPUT_NAME = re.compile(r"(?:out|outputs?|runs?|results?|logs?|checkpoints?|ckpts?)(?:[-_]?\d+)?")
+
+_OUTPUT = "the output of an earlier run"
 
 # One argument may name several files, as in --data=a.txt, task.py:task or causal-lm:data=a.txt,seq_len=32.
 _SEPARATORS = re.compile(r"([=,:])")
@@ -54,7 +58,7 @@ class FileSelection:
     """The files of `folder` that git does not ignore, those that the arguments name, and those of `include`.
 
     Secrets, environments, hidden files that git does not track, and earlier outputs are left out, unless `include`
-    names them.
+    names them. The constructor reads no file, so that `check_size` is quick. Call `hold_back_secrets` after that.
 
     Args:
         include: Files and folders that are sent whatever their size.
@@ -64,8 +68,9 @@ class FileSelection:
     Attributes:
         files: The local path of each file, by its name in the job's folder.
         arguments: The arguments for other machines, on which absolute paths differ.
+        held_back: Why a file or a whole folder is not sent, by its name.
         secrets: The names of the files that were left out because they look like secrets.
-        unsent: The folders that the arguments name, but that hold outputs or are outside `folder`.
+        unsent: The paths that the arguments name, but that hold outputs or are folders outside `folder`.
     """
 
     def __init__(
@@ -78,6 +83,7 @@ class FileSelection:
         outputs: Mapping[str, int] | None = None,
     ) -> None:
         self.files: dict[str, Path] = {}
+        self.held_back: dict[str, str] = {}
         self.secrets: set[str] = set()
         self.unsent: set[str] = set()
         self._time_ns = time.time_ns()
@@ -85,18 +91,39 @@ class FileSelection:
         self._exclude = [os.path.normpath(pattern) for pattern in exclude]
         self._outputs = outputs or {}
         self._outside: dict[Path, str] = {}
+        self._sizes: dict[str, int] = {}
+        self._unsearched: set[str] = set()  # the user has included them by their own names
         self._git = GitIgnore(folder)
 
         for text in include:
             self._add_included(text)
         self._included = set(self.files)
         self._add_folder(folder, "", is_named=False)
-        self.arguments = [self._add_argument(argument) for argument in arguments]
+        self.arguments = [self._add_argument(*pair) for pair in pairwise(["", *arguments])]
+        folders = {Path(name) for name in {name.rpartition("/")[0] for name in self.files}}
+        sent = {str(parent) for folder in folders for parent in (folder, *folder.parents)}
+        self.held_back = {name: reason for name, reason in self.held_back.items() if name not in self.files}
+        for name in self.held_back.keys() & sent:
+            self.held_back[name] += ", except for the files that are sent"
         self.secrets -= self.files.keys()
+
+    def hold_back_secrets(self, search: SecretSearch) -> None:
+        """Leave out the files whose content has a secret, and those that cannot be read."""
+        for name in self.files.keys() - self._unsearched:
+            try:
+                kind = search.search(self.files[name])
+            except OSError as error:  # the main node could not read it either
+                self.held_back[name] = f"unreadable: {error.strerror}"
+                del self.files[name]
+                continue
+            if kind is not None:
+                self.held_back[name] = f"contains {kind}"
+                self.secrets.add(name)
+                del self.files[name]
 
     def check_size(self) -> None:
         """Raise `ConfigurationError`, with the largest files, if too much would be sent without being asked for."""
-        sizes = {name: path.stat().st_size for name, path in self.files.items() if name not in self._included}
+        sizes = {name: size for name, size in self._sizes.items() if name not in self._included}
         total = sum(sizes.values())
         if total <= MAX_BYTES and len(sizes) <= MAX_FILES:
             return
@@ -115,7 +142,7 @@ class FileSelection:
 
     def listing(self) -> FileListing:
         """Return what `outputs_since` needs to know of this selection."""
-        return FileListing(names=frozenset(self.files), time_ns=self._time_ns)
+        return FileListing(names=frozenset(self.files.keys() | self.secrets), time_ns=self._time_ns)
 
     def outputs_since(self, earlier: FileListing, until_ns: float = math.inf) -> dict[str, int]:
         """Return `outputs` for the next run, given the files from before a run that had ended by `until_ns`."""
@@ -138,33 +165,43 @@ class FileSelection:
         name = self._name_of(path) or self._name_outside(path)
         if path.is_file():
             self.files[name] = path
+            self._unsearched.add(name)
             return
-        for child_name, child in _walk(path, "" if name == "." else f"{name}/", self._is_environment):
+        for child_name, child in self._walk(path, "" if name == "." else f"{name}/", self._environment_reason):
             self._add_file(child_name, child)
 
-    def _add_argument(self, argument: str) -> str:
+    def _add_argument(self, previous: str, argument: str) -> str:
         """Add what an argument names, and return it with the paths of other machines."""
         words = [argument] if os.path.exists(self._folder / argument) else _SEPARATORS.split(argument)
+        option = previous if previous.startswith("-") and "=" not in previous else ""
         for index in range(0, len(words), 2):
             separator = words[index + 1] if index + 1 < len(words) else ""
-            is_key = separator == "=" or (separator == ":" and os.path.isdir(self._folder / words[index]))
-            if not is_key:
-                words[index] = self._add_word(words[index])
+            if separator == "=":
+                option = words[index]
+            elif separator != ":" or not os.path.isdir(self._folder / words[index]):
+                words[index] = self._add_word(words[index], option)
         return "".join(words)
 
-    def _add_word(self, word: str) -> str:
+    def _add_word(self, word: str, option: str) -> str:
         path = Path(os.path.normpath(self._folder / os.path.expanduser(word)))
         name = self._name_of(path)
         if not word or self._is_excluded(name or word):
             return word
         if name is None and os.path.isfile(path) and not os.access(path, os.X_OK):
             name = self._name_outside(path)  # a program or a folder from elsewhere is the other machine's own
+        is_output = _names_output(option, path) and path.is_relative_to(self._folder)
         if name is not None and os.path.isfile(path):
-            self._add_file(name, path)
+            if is_output and self._git.ignores(name):
+                self.unsent.add(word)
+            else:
+                self._add_file(name, path)
         elif os.path.isdir(path) and name != ".":
-            if name is not None and not self._is_generated(name, path):
+            if name is None:
+                self.held_back[word] = "a folder outside this one"
+            elif not is_output and self._generated_reason(name, path, is_folder=True) is None:
                 self._add_folder(path, f"{name}/", is_named=True)
-            if not any(local.is_relative_to(path) for local in self.files.values()):
+            prefix = os.path.join(path, "")
+            if not any(str(local).startswith(prefix) for local in self.files.values()):
                 self.unsent.add(word)
         return name if name is not None and word.startswith(("/", "~", "..")) else word
 
@@ -180,28 +217,52 @@ class FileSelection:
         return self._outside[path]
 
     def _add_folder(self, folder: Path, prefix: str, *, is_named: bool) -> None:
-        def is_skipped(name: str, path: Path) -> bool:
-            if self._is_excluded(name) or (not is_named and self._git.ignores(name)):
-                return True
-            if path.is_symlink() and not is_named and not path.resolve().is_relative_to(self._folder.resolve()):
-                return True
-            return self._is_generated(name, path)
+        def reason_to_skip(name: str, path: Path, *, is_folder: bool) -> str | None:
+            if self._is_excluded(name):
+                return "excluded"
+            if not is_named and self._git.ignores(name):
+                return "ignored by git"
+            if not is_named and path.is_symlink() and not path.resolve().is_relative_to(self._folder.resolve()):
+                return "a link that leads out of this folder"
+            return self._generated_reason(name, path, is_folder=is_folder)
 
-        for name, path in _walk(folder, prefix, is_skipped):
+        for name, path in self._walk(folder, prefix, reason_to_skip):
             if len(self.files) > MAX_FILES + len(self._included):
                 return
             self._add_file(name, path)
 
+    def _walk(self, folder: Path, prefix: str, reason_to_skip: Callable[..., str | None]) -> Iterator[tuple[str, Path]]:
+        """Yield the name and the path of each regular file. Links to folders are not followed."""
+        try:
+            entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
+        except OSError:
+            return
+        for entry in entries:
+            name = prefix + entry.name
+            path = folder / entry.name
+            is_folder = entry.is_dir(follow_symlinks=False)
+            if (reason := reason_to_skip(name, path, is_folder=is_folder)) is not None:
+                self.held_back[name] = reason
+            elif is_folder:
+                yield from self._walk(path, f"{name}/", reason_to_skip)
+            elif entry.is_file(follow_symlinks=False) or os.path.isfile(path):
+                yield name, path
+            else:
+                self.held_back[name] = "a link to a folder, or no regular file"
+
     def _add_file(self, name: str, path: Path) -> None:
         try:
             check_relative_path(name)
-            is_secret = _is_secret(path)
-        except (ValueError, OSError):  # the main node could not read it either, or no machine would accept its name
+            size = path.stat().st_size
+        except (ValueError, OSError):
+            self.held_back[name] = "unreadable, or its name has unusual characters"
             return
-        if is_secret:
+        if has_secret_name(name, size):
+            self.held_back[name] = "named like a secret"
             self.secrets.add(name)
         else:
             self.files[name] = path
+            self._sizes[name] = size
 
     def _is_excluded(self, name: str) -> bool:
         if not self._exclude:
@@ -211,47 +272,28 @@ class FileSelection:
             fnmatch(text, pattern) for path in paths for text in (str(path), path.name) for pattern in self._exclude
         )
 
-    def _is_environment(self, name: str, path: Path) -> bool:
-        is_hidden = path.name.startswith(".") and name not in self._git.tracked and path.name != ".python-version"
-        return is_hidden or _has_any(path, _ENVIRONMENT_MARKERS)
+    def _environment_reason(self, name: str, path: Path, *, is_folder: bool) -> str | None:
+        if path.name.startswith(".") and name not in self._git.tracked and path.name != ".python-version":
+            return "hidden, and not tracked by git"
+        return "an environment or a cache" if is_folder and _has_any(path, _ENVIRONMENT_MARKERS) else None
 
-    def _is_generated(self, name: str, path: Path) -> bool:
-        if self._is_environment(name, path):
-            return True
-        if name in self._git.tracked:
-            return False
+    def _generated_reason(self, name: str, path: Path, *, is_folder: bool) -> str | None:
+        reason = self._environment_reason(name, path, is_folder=is_folder)
+        if reason is not None or name in self._git.tracked:
+            return reason
         if name in self._outputs and os.path.exists(path) and path.stat().st_mtime_ns == self._outputs[name]:
-            return True
-        if any(fnmatch(path.name, pattern) for pattern in _GENERATED_NAMES):
-            return True
-        return _has_any(path, _OUTPUT_MARKERS)
+            return _OUTPUT
+        if _GENERATED_NAME.match(path.name):
+            return "generated by a program"
+        return _OUTPUT if is_folder and _has_any(path, _OUTPUT_MARKERS) else None
+
+
+def _names_output(option: str, path: Path) -> bool:
+    """Return whether a script seems to write to the value of an option, so that git's rules still apply to it."""
+    if _OUTPUT_OPTION.fullmatch(option):
+        return True
+    return os.path.isdir(path) and bool(_OUTPUT_NAME.fullmatch(path.name)) and not _INPUT_OPTION.search(option)
 
 
 def _has_any(folder: Path, names: set[str]) -> bool:
-    return os.path.isdir(folder) and any(os.path.exists(folder / name) for name in names)
-
-
-def _walk(folder: Path, prefix: str, is_skipped: Callable[[str, Path], bool]) -> Iterator[tuple[str, Path]]:
-    """Yield the name and the path of each regular file. Links to folders are not followed."""
-    try:
-        paths = sorted(folder.iterdir())
-    except OSError:
-        return
-    for path in paths:
-        name = prefix + path.name
-        if is_skipped(name, path):
-            continue
-        if os.path.isfile(path):
-            yield name, path
-        elif os.path.isdir(path) and not path.is_symlink():
-            yield from _walk(path, f"{name}/", is_skipped)
-
-
-def _is_secret(path: Path) -> bool:
-    """Return whether a file looks like a secret. Python files are judged only by their content."""
-    is_source = path.suffix == ".py"
-    if not is_source and any(fnmatch(path.name.lower(), pattern) for pattern in _SECRET_NAMES):
-        return True
-    if path.stat().st_size > _MAX_SECRET_BYTES:
-        return not os.access(path, os.R_OK)
-    return _SECRET_CONTENT.search(path.read_bytes()) is not None
+    return any(os.path.exists(folder / name) for name in names)

@@ -78,9 +78,10 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
     with Machines(tmp_path) as machines, (tmp_path / "input").open() as stdin:
         project = machines.folder("desktop")
         (project / "script.py").write_text(SCRIPT)
-        arguments = ["--resume", "", "--help"]
-        variables = {"stdin": stdin, "SENT": "yes", "PRIVATE": "yes"}
-        run = machines.start("desktop", "run", "--env", "SENT", "script.py", *arguments, **variables)
+        sent, kept = ("hf_" + letter * 34 for letter in "ab")
+        arguments = ["--resume", "", "--help", "--hub_token", sent]
+        variables = {"stdin": stdin, "SENT": sent, "PRIVATE": "yes"}
+        run = machines.start("desktop", "run", "--env", "SENT", "script.py", *arguments, kept, **variables)
         run.wait_for("input: typed resume: None")  # alone, before there is a pool
 
         invite = machines.run("desktop", "invite", "laptop", "--address", "127.0.0.1").invite
@@ -91,8 +92,10 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
         (tmp_path / "packages" / "helper_package.py").touch()
         wait_until(seen_path.exists)
         seen = json.loads(seen_path.read_text())
-        assert seen["arguments"] == arguments
-        assert [seen["environment"].get(name) for name in ("SENT", "PRIVATE")] == ["yes", None]
+        assert seen["arguments"] == [*arguments, "[redacted]"]
+        stored = [path.read_text() for path in (tmp_path / "laptop-pool").rglob("*") if path.is_file()]
+        assert not any(secret in text for secret in (sent, kept) for text in (*stored, join.output, run.output))
+        assert [seen["environment"].get(name) for name in ("SENT", "PRIVATE")] == [sent, None]
         assert "busy" in machines.run("desktop", "run", "script.py", code=2).output
         (project / "stop").touch()
         run.wait(7)

@@ -8,7 +8,9 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
+from geartrain.pool import secret_files
 from geartrain.pool import selection as selection_module
+from geartrain.pool.secret_files import SecretSearch
 from geartrain.pool.selection import FileSelection
 from geartrain.pool.users import create_credentials
 
@@ -28,7 +30,10 @@ def create(folder, *names, text="text"):
 
 
 def select(folder, *arguments, **options):
-    return set(FileSelection(folder, ["train.py", *arguments], **options).files) - {"train.py"}
+    selection = FileSelection(folder, ["train.py", *arguments], **options)
+    selection.hold_back_secrets(SecretSearch({}))
+    assert selection.held_back.keys().isdisjoint(selection.files)
+    return set(selection.files) - {"train.py"}
 
 
 @pytest.mark.parametrize("is_repository", [pytest.param(True, marks=needs_git), False])
@@ -62,6 +67,33 @@ def test_secrets_are_sent_only_if_included_by_name(project):
     assert select(project) == harmless
     assert select(project, ".env", "config", "config/deploy", include=["."]) == harmless
     assert select(project, include=[".env", "config/deploy"]) == {*harmless, ".env", "config/deploy"}
+
+
+def test_words_in_a_title_are_no_secret(project):
+    harmless = {"the_secret_garden.txt", "secret_garden.txt", "chamber_of_secrets.txt", "secretary.csv", "tokens.txt"}
+    create(project, *harmless, "my_secrets.txt", "aws-credentials.csv", "client_secret_12.json", "secrets/db.txt")
+    assert select(project) == harmless
+
+
+def test_a_large_file_is_searched_to_its_end_but_only_once(project, monkeypatch):
+    create(project, "book.txt", text="word " * 500_000)
+    first = SecretSearch({})
+    assert first.search(project / "book.txt") is None
+    with monkeypatch.context() as patch:
+        patch.delattr(secret_files, "search_file")
+        assert SecretSearch(first.clean).search(project / "book.txt") is None
+    create(project, "book.txt", text="word " * 500_000 + "hf_" + "a" * 34)
+    assert SecretSearch(first.clean).search(project / "book.txt") == "a Hugging Face token"
+
+
+@pytest.mark.parametrize("rules", ["out/\nmine/\n*.pt", "out/*\nmine/*\n*.pt"])
+def test_ignored_outputs_stay_although_an_argument_names_them(project, rules):
+    create(project, "out/weights.bin", "mine/samples.txt", "last.pt")
+    create(project, ".gitignore", text=rules)
+    for arguments in ("--output_dir mine", "--save-to=mine", "trainer.log_dir=mine", "out", "-o last.pt"):
+        assert select(project, *arguments.split()) == set(), arguments
+    for arguments in ("--data mine", "--model out", "--checkpoint last.pt", "--out=x mine"):
+        assert len(select(project, *arguments.split())) == 1, arguments
 
 
 def test_environments_and_outputs_stay(project):

@@ -14,16 +14,20 @@ import typer
 import geartrain
 from geartrain.cli.command import Command, CommandSpec
 from geartrain.cli.commands.join import WorkersFlag
+from geartrain.cli.output import print_json
 from geartrain.common.errors import ConfigurationError, GeartrainError
-from geartrain.common.terminal_text import escape_control_characters, wrap_text
+from geartrain.common.redaction import redact_arguments
+from geartrain.common.terminal_text import escape_control_characters, expand_plural_markers, wrap_text
 
 if TYPE_CHECKING:
     from geartrain.network.invite import Invite
     from geartrain.pool.run_record import RunRequest
+    from geartrain.pool.shipment import Shipment
 
 HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain run sft.py --lr 3e-4\n\n"
+    "geartrain run --dry-run sft.py\n\n"
     "geartrain run --resume\n\n"
     "geartrain run --include data --env HF_TOKEN -- uv run train.py"
 )
@@ -62,6 +66,10 @@ def run(
         int | None, typer.Option(metavar="N", help="Pause training while there are fewer machines, with this one.")
     ] = None,
     workers: WorkersFlag = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="List what would be sent, and what is held back and why. Run nothing.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="With --dry-run, print the lists as JSON.")] = False,
 ) -> None:
     """Run a training script here, and let every machine of the pool help.
 
@@ -72,6 +80,8 @@ def run(
     """
     from geartrain.pool.run_record import RecordFile, RunRequest
 
+    if as_json and not dry_run:
+        raise ConfigurationError("--json needs --dry-run; to give it to the script, put it after SCRIPT")
     given = {
         "command": command or None,
         "strategy": strategy,
@@ -90,7 +100,11 @@ def run(
         raise ConfigurationError("nothing has run in this folder yet; use `geartrain run --resume SCRIPT`")
     else:
         request = last_run.model_copy(update=options)
-        _say(f"resuming {shlex.join(request.command)}")
+        if not dry_run:
+            _say(f"resuming {shlex.join(redact_arguments(request.command))}")
+    if dry_run:
+        _show_shipment(_prepare(request, resume=resume)[1], as_json=as_json)
+        return
     raise typer.Exit(_launch(request, resume=resume))
 
 
@@ -106,17 +120,45 @@ def _launch(request: RunRequest, *, resume: bool) -> int:
     import asyncio
 
     from geartrain.pool.launcher import Launcher
-    from geartrain.pool.run_record import RecordFile
+
+    command, shipment = _prepare(request, resume=resume)  # it fails before a server is started
+    return asyncio.run(Launcher(_launching_invite(), shipment, _say).run(command, resume=resume))
+
+
+def _prepare(request: RunRequest, *, resume: bool) -> tuple[list[str], Shipment]:
+    """Return the command of this machine, and what the others get."""
+    from geartrain.pool.shipment import Shipment
 
     _check_command(request.command)
-    RecordFile.of_working_folder().read()  # if it is unreadable, fail before a server is started
     command = request.command
     node_command = request.command
     if command[:2] == _TRAIN:
         command = [sys.executable, "-m", *_train_command(request, resume)]
         node_command = [word for word in _without_flags(command, _LOCAL_TRAIN_FLAGS) if word != "--overwrite"]
-    launcher = Launcher(_launching_invite(), request, node_command, _say)
-    return asyncio.run(launcher.run(command, resume=resume))
+    return command, Shipment(request, node_command)
+
+
+def _show_shipment(shipment: Shipment, *, as_json: bool) -> None:
+    from geartrain.common.units import format_size
+
+    selection = shipment.selection
+    sizes = {name: selection.files[name].stat().st_size for name in sorted(selection.files)}
+    held_back = dict(sorted(selection.held_back.items()))
+    command = redact_arguments(shipment.command)  # even the secrets that the user sends
+    variables = list(shipment.variables)
+    if as_json:
+        content = {"command": command, "variables": variables, "files": sizes, "held_back": held_back}
+        print_json(content | {"held_back_arguments": shipment.secret_arguments})
+        return
+    reasons = [(name + "/" * os.path.isdir(name), reason) for name, reason in held_back.items()]
+    reasons += [(name, "a secret, and no variable of --env has its value") for name in shipment.secret_arguments]
+    lines = [expand_plural_markers(f"Would send {len(sizes)} file(s) ({format_size(sum(sizes.values()))}):")]
+    lines += [f"  {format_size(size):>8}  {name}" for name, size in sizes.items()]
+    if reasons:
+        lines += ["", "Held back (--include PATH sends a file or a folder):"]
+        lines += [f"  {name}: {reason}" for name, reason in reasons]
+    lines += ["", f"Command: {shlex.join(command)}", f"Variables: {', '.join(variables) or 'none'}"]
+    print(escape_control_characters("\n".join(lines)))
 
 
 def _check_command(command: list[str]) -> None:
