@@ -197,6 +197,14 @@ BENCHMARKS = (
         needs=f"{NAMESPACES}, nftables and nats-server",
     ),
     Benchmark(
+        "pool-chaos",
+        "faults.pool_chaos:survival",
+        12,
+        "44 random faults of a user's loop under `geartrain run`",
+        timed=True,
+        needs=f"{NAMESPACES}, nftables and nats-server",
+    ),
+    Benchmark(
         "elastic-rounds",
         "speed.elastic_rounds:step_times",
         3,

@@ -102,7 +102,7 @@ class GitIgnore:
         return [rule for file in files for rule in self._read_rules(file, folder)]
 
     def _read_rules(self, file: Path, folder: Path) -> list[_Rule]:
-        rules = []
+        rules: list[_Rule] = []
         for line in _read_lines(file):
             with suppress(ValueError, re.error):  # an invalid pattern matches nothing in git either
                 rules += _parse_rule(line, folder, self._flags)
