@@ -224,7 +224,8 @@ def find_checkpoint(monkeypatch):
         return training, training.find_checkpoint(lambda: "that of another experiment")
 
 
-def test_the_two_records_of_the_release_become_one(pool, tmp_path, monkeypatch):
+def test_the_two_records_of_the_release_become_one(pool, tmp_path, monkeypatch, caplog):
+    caplog.set_level("ERROR", logger="geartrain")  # xdist cannot pass on a log with the name below
     path, second_path = copy_last_run(Path.cwd(), pool, tmp_path / "cache")
     with RecordFile.of_working_folder().edit():  # as a launcher does, whose script may fail before it trains
         pass
