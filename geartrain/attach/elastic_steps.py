@@ -16,7 +16,7 @@ from torch import Tensor
 
 from geartrain.attach.data.position import reseed
 from geartrain.attach.data.work_split import BatchShare
-from geartrain.attach.elastic.main_script import Evaluation, MainScript
+from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
 from geartrain.attach.elastic.recipe import LoopRecipe
 from geartrain.attach.elastic.script_loop import ScriptLoop
 from geartrain.attach.elastic.signals import StopSignals
@@ -73,7 +73,7 @@ class ElasticSteps:
         """Let the nodes agree on the loop's clipping. Call before the first step."""
         self._recipe.set_clipping(max_grad_norm)
 
-    def set_evaluation(self, evaluation: Evaluation) -> None:
+    def set_evaluation(self, evaluation: LoopEvaluation) -> None:
         """Let the nodes wait for the main node's evaluations. Call before the first step."""
         self._main_script.set_evaluation(evaluation)
 

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DistributedSampler
 
-from geartrain.attach.elastic.main_script import Evaluation
+from geartrain.attach.elastic.main_script import LoopEvaluation
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep
@@ -250,7 +250,7 @@ class GeartrainStrategy(DDPStrategy):
         if trainer.enable_validation and isinstance(trainer.val_check_batch, int):
             is_per_epoch = trainer.check_val_every_n_epoch is not None
             job.elastic.set_evaluation(
-                Evaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
+                LoopEvaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
             )
         self._set_while_training(
             self, "_logs", JobLogs(job.elastic.metrics, epoch_loop._results, self.lightning_module)

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 
-from geartrain.attach.elastic.main_script import Evaluation
+from geartrain.attach.elastic.main_script import LoopEvaluation
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep
@@ -266,7 +266,7 @@ class GeartrainTrainer(Trainer):
         for name in _SCHEDULE_ARGUMENTS:
             job.elastic.share_setting(name, getattr(self.args, name))
         if self.args.eval_strategy == "steps":
-            job.elastic.set_evaluation(Evaluation(every_steps=self.state.eval_steps, restarts_each_epoch=False))
+            job.elastic.set_evaluation(LoopEvaluation(every_steps=self.state.eval_steps, restarts_each_epoch=False))
 
     def _follow_main_node(self) -> None:
         node = script_node()

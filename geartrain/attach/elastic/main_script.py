@@ -20,7 +20,7 @@ _STOP = "stop"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evaluation:
+class LoopEvaluation:
     """When a library evaluates within an epoch, after which it may stop early."""
 
     every_steps: int
@@ -49,7 +49,7 @@ class MainScript:
             return own
         return self._node.record.spec.settings.get(name, own)
 
-    def set_evaluation(self, evaluation: Evaluation) -> None:
+    def set_evaluation(self, evaluation: LoopEvaluation) -> None:
         """Let the nodes meet after each such evaluation."""
         self.share_setting(_EVALUATION_KEY, [evaluation.every_steps, evaluation.restarts_each_epoch])
 
