@@ -9,7 +9,20 @@ from typing import Annotated
 import typer
 
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.commands import check, compare, doctor, invite, join, predict, report, run, serve, status, train
+from geartrain.cli.commands import (
+    check,
+    compare,
+    doctor,
+    invite,
+    join,
+    logs,
+    predict,
+    report,
+    run,
+    serve,
+    status,
+    train,
+)
 from geartrain.cli.commands import list as list_command
 from geartrain.cli.errors import CommandGroup
 from geartrain.common.parts import part_entry_points
@@ -38,6 +51,7 @@ def _find_commands() -> dict[str, CommandSpec]:
         "invite": invite.COMMAND,
         "join": join.COMMAND,
         "list": list_command.COMMAND,
+        "logs": logs.COMMAND,
         "predict": predict.COMMAND,
         "report": report.COMMAND,
         "run": run.COMMAND,

@@ -159,7 +159,7 @@ STATE_FOLDER = StoredFormat(description="strategy state")
 """`manifest.json`, whose version stands for the folder that we add to such a checkpoint instead."""
 
 POOL = StoredFormat(description="pool file")
-"""The credentials of a pool's server, and the note about its process."""
+"""The credentials of a pool's server, the note about its process, and its lists of machines and recent jobs."""
 
 LAST_RUN = StoredFormat(description="record of the last run", migrations=(_add_trainings, _add_searched_files))
 """What `geartrain run` remembers of a working folder."""

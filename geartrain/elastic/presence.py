@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Literal
 
-from pydantic import NonNegativeInt
+from pydantic import Field, NonNegativeInt
 
 from geartrain.common.job_record import Identifier, Member, Message, Report
 
@@ -82,6 +82,16 @@ MachineState = Literal["idle", "receiving files", "starting", "failed"]
 """The job itself knows the state of a node that has finished "starting"."""
 
 
+class MachineDescription(Message):
+    """A machine's hardware, and its link to the server. `MachineStatus` explains the fields."""
+
+    device: str | None = Field(default=None, max_length=512)
+    memory: int | None = Field(default=None, ge=0, lt=2**63)
+    address: str | None = Field(default=None, max_length=256)
+    route: Literal["local", "relay"] | None = None
+    link_speed: float | None = Field(default=None, gt=0, lt=1e15)
+
+
 class MachineReport(Message):
     """The heartbeat of `geartrain join`. `error` says why its node has failed in the job `job_id`."""
 
@@ -89,6 +99,7 @@ class MachineReport(Message):
     job_id: Identifier | None = None
     error: str | None = None
     has_left: bool = False
+    description: MachineDescription = MachineDescription()
 
 
 def worker_address(node_id: str, rank: int = 0) -> str:

@@ -64,7 +64,7 @@ class NodeStatus:
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class JobStatus:
-    """A snapshot of an elastic job. Printing it gives the text of `geartrain status`. Unknown values are None.
+    """A snapshot of an elastic job. Printing it gives the first part of `geartrain status`. Unknown values are None.
 
     Attributes:
         state: A job is "stopped" if its main node has left or fallen silent before the end.
@@ -108,10 +108,9 @@ class JobStatus:
         yield Paragraph(self._headline(), "bold")
         if self.failure is not None:
             yield Paragraph(self.failure, "red")
-        if self.nodes:
-            yield Paragraph("")
-            yield _machine_table(self.nodes) if self.job_id is None else _node_table(self.nodes)
         if self.job_id is not None:
+            yield Paragraph("")
+            yield _node_table(self.nodes)
             yield Paragraph("")
             yield Paragraph(self._summary(), "dim")
         for event in self.events if details else self.events[-_SHOWN_EVENTS:]:
@@ -145,7 +144,7 @@ class JobStatus:
         if self.loss is not None:
             parts.append(f"loss {format_metric(self.loss)}")
         if self.seconds_left is not None:
-            parts.append(f"{_format_rough_time(self.seconds_left)} left")
+            parts.append(f"{format_rough_time(self.seconds_left)} left")
         progress = _GAP.join(parts)
         if self.speedup is None:
             return progress
@@ -157,7 +156,7 @@ class JobStatus:
     def _summary(self) -> str:
         parts = [f"{self.strategy} at step {self.step}"]
         if self.seconds_since_round is not None and self.seconds_since_round > _OVERDUE_SECONDS:
-            parts.append(f"last round {_format_rough_time(self.seconds_since_round)} ago")
+            parts.append(f"last round {format_rough_time(self.seconds_since_round)} ago")
         if self.throughput is not None:
             parts.append(f"{format_throughput(self.throughput)} samples/s")
         if self.checkpoint_step is not None:
@@ -286,13 +285,6 @@ def _departed_nodes(
             yield NodeStatus(name=name, device=event.device, state=_DEPARTURES[event.kind], absent_seconds=absent)
 
 
-def _machine_table(nodes: tuple[NodeStatus, ...]) -> Table:
-    table = Table("machine", "state")
-    for node in nodes:
-        table.add_row(node.name, node.state)
-    return table
-
-
 def _node_table(nodes: tuple[NodeStatus, ...]) -> Table:
     table = Table("node", "device")
     table.add_column("share", justify="right")
@@ -302,14 +294,17 @@ def _node_table(nodes: tuple[NodeStatus, ...]) -> Table:
         waiting = "-" if node.waiting is None else f"{node.waiting:.0%}"
         state: str = node.state
         if node.absent_seconds is not None:
-            state += f" {_format_rough_time(node.absent_seconds)} ago"
+            state += f" {format_rough_time(node.absent_seconds)} ago"
         table.add_row(node.name, node.device, f"{node.share:.0%}", waiting, state)
     return table
 
 
-def _format_rough_time(seconds: float) -> str:
+def format_rough_time(seconds: float) -> str:
+    """Format a time as people say it, such as "27 min"."""
     if seconds < 90:
         return f"{math.ceil(seconds)} s"
     if seconds < 90 * 60:
         return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h"
+    if seconds < 48 * 3600:
+        return f"{seconds / 3600:.1f} h"
+    return f"{seconds / 86400:.0f} days"

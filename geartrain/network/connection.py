@@ -67,10 +67,18 @@ def subject(user: str, *tokens: object) -> str:
         geartrain.USER.job                      the job that a launcher offers to those machines
         geartrain.USER.request.LAUNCHER         a machine's request for a part of a file
         geartrain.USER.file.RECEIVER            the launcher's answer
+        geartrain.USER.log.NAME                 a launcher's request for a machine's output; see `log_subject`
+        geartrain.USER.history                  a launcher's report of a job that has ended
+        geartrain.owner.pool                    what the server's machine remembers of machines and jobs
 
     The subjects of heartbeats and jobs never change, or different releases could not tell each other their versions.
     """
     return ".".join(["geartrain", user, *map(str, tokens)])
+
+
+def log_subject(user: str, request_id: str) -> str:
+    """Return the subject on which `user` sends its output. Unlike those of `subject`, only launchers can read it."""
+    return f"geartrain-logs.{user}.{request_id}"
 
 
 class ServerConnection(Client):

@@ -34,8 +34,12 @@ class ServerLinkMeasurement:
     bandwidth: float
 
 
-def probe_server_link(invite: Invite) -> ServerLinkMeasurement:
-    """Send up to 32 MiB to the server and back, in the same way as a node sends tensors.
+def probe_server_link(
+    invite: Invite, max_bytes: int = _MAX_MESSAGE_BYTES, min_seconds: float = _MIN_TIMED_SECONDS
+) -> ServerLinkMeasurement:
+    """Send messages to the server and back, in the same way as a node sends tensors.
+
+    Their size doubles until one has `max_bytes`, or takes `min_seconds`.
 
     Raises:
         RunError: If a message does not arrive intact. The error assumes that the server has accepted the invite.
@@ -52,7 +56,7 @@ def probe_server_link(invite: Invite) -> ServerLinkMeasurement:
 
         size = _FIRST_MESSAGE_BYTES
         seconds = _time_message(sender, receiver, size)
-        while seconds < _MIN_TIMED_SECONDS and size < _MAX_MESSAGE_BYTES:
+        while seconds < min_seconds and size < max_bytes:
             size *= 2
             seconds = _time_message(sender, receiver, size)
     return ServerLinkMeasurement(round_trip, size / seconds)

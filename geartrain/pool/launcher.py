@@ -24,6 +24,7 @@ from geartrain.network.connection import PersistentConnection, subject
 from geartrain.network.invite import Invite
 from geartrain.pool.environment import RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileSource
+from geartrain.pool.history import report_job
 from geartrain.pool.messages import ChunkRequest, JobOffer
 from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python
 from geartrain.pool.shipment import Shipment
@@ -84,6 +85,7 @@ class Launcher:
                 begin = time.monotonic()
                 code = await self._run_script(list(command), Path(folder), resume)
                 result = self._meter.describe(time.monotonic() - begin)
+            await report_job(self._connection, self._invite, self._offer.id, command, begin, code, result)
             await self._end_offer()
             self._remember_outputs()
             if result is not None and code == 0:

@@ -25,8 +25,10 @@ from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartb
 from geartrain.elastic.presence import MachineReport
 from geartrain.network.connection import InviteRevokedError, PersistentConnection, subject
 from geartrain.network.invite import Invite
+from geartrain.pool.description import Describer
 from geartrain.pool.environment import RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileCache, remove_unused, unpack
+from geartrain.pool.logs import LogService
 from geartrain.pool.messages import JobOffer, Manifest
 from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python, is_python
 from geartrain.pool.server import pool_folder
@@ -81,7 +83,10 @@ class Machine:
         self._other_version: str | None = None
         self._last_connected = time.monotonic()
         self._is_connected: bool | None = None  # as last said
+        self._describer = Describer(invite)
+        self._logs = LogService(invite, self._folder)
         subscriptions = {subject("*", "job"): self._handle_offer, subject("*", "file", invite.user): self._handle_file}
+        subscriptions[self._logs.subject] = self._logs.handle_request
         self._connection = PersistentConnection(invite, invite.machine_name, subscriptions, _PATIENCE_SECONDS)
 
     async def run(self) -> int:
@@ -106,6 +111,7 @@ class Machine:
                 self._check_connection()
                 await self._follow_job()
                 await self._publish_report()
+                await self._logs.answer(self._connection)
                 await asyncio.sleep(_REPORT_SECONDS)
             return signals[0]
         finally:
@@ -135,9 +141,9 @@ class Machine:
 
     async def _publish_report(self) -> None:
         name = self._invite.machine_name
-        await self._connection.publish(
-            subject(self._invite.user, "machine", name), encode_heartbeat(name, self._report)
-        )
+        description = self._describer.describe(self._connection.current, is_idle=self._job is None)
+        payload = encode_heartbeat(name, self._report.replace(description=description))
+        await self._connection.publish(subject(self._invite.user, "machine", name), payload)
 
     # --- following the launchers --------------------------------------------------------------------------------------
 
@@ -203,7 +209,8 @@ class Machine:
                 self._report = MachineReport(state="receiving files", job_id=job.offer.id)
                 manifest = await self._receive(job, folder)
                 self._report = MachineReport(state="starting", job_id=job.offer.id)
-                await self._run_node(manifest, folder)
+                with self._logs.serving(self._folder / "node.log", manifest.environment):
+                    await self._run_node(manifest, folder)
                 self._report = MachineReport()
                 return
             except (GeartrainError, OSError) as error:

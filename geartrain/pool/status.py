@@ -1,11 +1,13 @@
-"""Watches an elastic job without taking part in it. It needs no PyTorch."""
+"""Watches a pool and its job without taking part. It needs no PyTorch."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
 from contextlib import closing
+from pathlib import Path
+
+from nats.aio.msg import Msg
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.elastic.heartbeat import (
@@ -13,6 +15,7 @@ from geartrain.elastic.heartbeat import (
     SILENCE_SECONDS,
     describe_version_mismatch,
     is_running,
+    parse_heartbeat,
     precedence,
     read_heartbeats,
     read_presences,
@@ -20,18 +23,22 @@ from geartrain.elastic.heartbeat import (
 )
 from geartrain.elastic.presence import MachineReport, NodeState
 from geartrain.elastic.protocol import random_id
-from geartrain.elastic.status import JobStatus, NodePhase, summarize_job
+from geartrain.elastic.status import JobStatus, summarize_job
 from geartrain.network.client import Client
-from geartrain.network.invite import Invite
-from geartrain.pool.server import JobServer
+from geartrain.network.connection import EventLoopThread, PersistentConnection, subject
+from geartrain.network.invite import OWNER, Invite
+from geartrain.pool.description import describe_hardware
+from geartrain.pool.overview import PoolStatus, describe_pool
+from geartrain.pool.roster import PoolSummary, read_roster, summarize_pool
+from geartrain.pool.server import JobServer, pool_folder
 
 _POLL_SECONDS = 0.1
 _UNREACHABLE_SECONDS = 8.0
 _TIMEOUT_SECONDS = 30.0
 
 
-def status(invite: str | os.PathLike[str] | None = None) -> JobStatus:
-    """Return the machines of a pool, and the progress of its running job. This listens for about a second.
+def status(invite: str | os.PathLike[str] | None = None) -> PoolStatus:
+    """Return the machines of a pool, the progress of its job, and its recent jobs. This listens for about a second.
 
     Args:
         invite: An invite to the pool, or its path. By default, that of this machine.
@@ -48,31 +55,40 @@ def observe(invite: str | os.PathLike[str] | None) -> JobObserver:
     """Return an observer for the argument of `status`."""
     if invite is not None:
         return JobObserver(Invite.load(invite))
+    own = own_pool_invite()
+    return JobObserver(own, pool_folder() if JobServer().serves(own) else None)
+
+
+def own_pool_invite() -> Invite:
+    """Return this machine's invite. Raises a `GeartrainError` if it has none, or its own server is not running."""
     server = JobServer()
     own = server.machine_invite()
     if own is None:
-        raise ConfigurationError(
-            "this machine is in no pool; create one with `geartrain invite NAME`, or give an invite"
-        )
-    if not server.serves(own):
-        return JobObserver(own)
-    if not server.is_running:
+        raise ConfigurationError("this machine is in no pool; create one with `geartrain invite NAME`, or join one")
+    if server.serves(own) and not server.is_running:
         raise RunError("the pool's server is not running; `geartrain run` and `geartrain serve` start it")
-    return JobObserver(own, server.invited_names())
+    return own
 
 
 class JobObserver:
     """A connection that reconnects until it is closed. It sends no heartbeats, so the nodes do not notice it.
 
     Args:
-        invited: The machines to list even if they are offline.
+        folder: The pool's folder, if its server is on this machine. Otherwise, the server's machine sends its summary.
     """
 
-    def __init__(self, invite: Invite, invited: Sequence[str] = ()) -> None:
-        self._invited = invited
+    def __init__(self, invite: Invite, folder: Path | None = None) -> None:
+        self._name = invite.machine_name
+        self._folder = folder
+        self._hardware = describe_hardware()
+        self._summary: PoolSummary | None = None
+        self._thread = EventLoopThread("pool's summary")
+        if folder is None:
+            subscriptions = {subject(OWNER, "pool"): self._handle_summary}
+            self._thread.spawn(PersistentConnection(invite, "status", subscriptions, _UNREACHABLE_SECONDS).run())
         self._client = Client(invite, random_id(), "observer")
 
-    def read(self) -> JobStatus:
+    def read(self) -> PoolStatus:
         """Return the current status. It raises the same errors as `status`."""
         begin = time.monotonic()
         while (current := self.poll()) is None:
@@ -89,20 +105,22 @@ class JobObserver:
     def close(self) -> None:
         """Disconnect."""
         self._client.close()
+        self._thread.stop()
 
-    def poll(self) -> JobStatus | None:
+    def poll(self) -> PoolStatus | None:
         """Return the current status without waiting, or None while it is unknown. Raises `ConfigurationError`."""
         self._client.check()
         if self._client.listening_seconds() < DISCOVERY_SECONDS:
             return None
-        machines: dict[str, NodePhase] = dict.fromkeys(self._invited, "offline")
-        for name, heartbeat in read_heartbeats(self._client, "machine", MachineReport).items():
-            report = heartbeat.message
-            if report is None:
-                machines[name] = "another version"
-            elif heartbeat.age < SILENCE_SECONDS and not report.has_left:
-                machines[name] = report.state
-        return self._job_status().with_machines(machines)
+        reports = read_heartbeats(self._client, "machine", MachineReport)
+        if self._folder is not None:
+            self._summary = summarize_pool(self._folder, self._hardware, read_roster(self._folder))
+        summary = self._summary or PoolSummary(time=time.time())
+        return describe_pool(self._job_status(), reports, summary, self._name, self._hardware)
+
+    def _handle_summary(self, message: Msg) -> None:
+        heartbeat = parse_heartbeat(message.data, PoolSummary)
+        self._summary = None if heartbeat is None else heartbeat.message
 
     def _job_status(self) -> JobStatus:
         alive = {}

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field
 
 from geartrain.common.output_files import write_private_file
 from geartrain.common.stored_formats import POOL
-from geartrain.network.connection import subject
+from geartrain.network.connection import log_subject, subject
 from geartrain.network.invite import OWNER, SERVER_NAME, Invite, certificate_fingerprint
 from geartrain.pool.addresses import hosts_for_invite
 
@@ -57,12 +57,14 @@ class Credentials(BaseModel):
 
     def permissions_of(self, name: str) -> dict[str, list[str]]:
         """Return the subjects that a user may use; see `subject`. Nobody can speak in the name of another."""
+        subscribe = [subject(">")]
         if self.users[name].can_launch:
+            subscribe.append(log_subject("*", "*"))
             publish = [subject(name, ">")]
         else:
             publish = [subject(name, kind, ">") for kind in ("node", "chunks", "request")]
             publish.append(subject(name, "machine", name))
-        return {"publish": publish, "subscribe": [subject(">")]}
+        return {"publish": [*publish, log_subject(name, "*")], "subscribe": subscribe}
 
 
 def load_credentials(path: Path) -> Credentials:

@@ -75,6 +75,7 @@ FLAGS = {
     ],
     "invite": ["--address", "--launch", "--revoke"],
     "join": ["--workers"],
+    "logs": [],
     "run": ["--env", "--exclude", "--include", "--min-nodes", "--resume", "--strategy", "--workers"],
     "serve": ["--address", "--stop"],
     "status": ["--json"],

@@ -1,6 +1,7 @@
 """How a machine finds its pool. Everything beyond loopback happens in network namespaces of the test."""
 
 import asyncio
+import json
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -154,3 +155,9 @@ def test_machine_finds_its_pool_behind_a_vpn_and_after_a_new_lease(tmp_path, mon
         wan.run("desktop", "ip -4 address flush dev lan; ip address add 192.168.7.77/24 dev lan")
         machines.start("laptop", "join").wait_for("Connected")
         assert "192.168.7.77:4333" in wan.run("laptop", "ss -Htn state established")
+
+        def laptop_row():
+            return json.loads(machines.run("desktop", "status", "--json").output)["machines"][1]
+
+        wait_until(lambda: laptop_row()["link_speed"])
+        assert (laptop_row()["address"], laptop_row()["route"]) == ("192.168.7.3", "relay")

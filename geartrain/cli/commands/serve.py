@@ -60,6 +60,6 @@ COMMAND = CommandSpec(
     serve,
     heading="Use several machines",
     summary="Run the pool's server in the foreground, or stop it.",
-    position=4,
+    position=5,
     epilog=HELP_EPILOG,
 )

@@ -34,7 +34,7 @@ def status(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show the machines of the pool, and the progress of its job.
+    """Show the machines of the pool, the progress of its job, and its recent jobs.
 
     While a job runs, a terminal is updated until it ends or you press Ctrl-C. Otherwise, the status is printed once.
     """

@@ -1,0 +1,141 @@
+"""What `geartrain status` says about machines and recent jobs."""
+
+import json
+import platform
+
+import pytest
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.elastic.heartbeat import Header, ParsedHeartbeat, own_header
+from geartrain.elastic.presence import MachineDescription, MachineReport
+from geartrain.elastic.status import JobStatus
+from geartrain.pool import description
+from geartrain.pool.history import MAX_JOBS, RecentJob, add_to_history, job_name, read_history
+from geartrain.pool.overview import describe_pool
+from geartrain.pool.roster import PoolSummary, Sighting
+from tests.elastic.test_status import NOW, summarize
+from tests.network.test_client import wait_until
+from tests.pool.machines import Machines
+
+DESKTOP = MachineDescription(device="RTX 4070", memory=12 * 2**30, address="192.168.7.2", route="local")
+REMOTE = MachineDescription(device="L4", memory=24 * 2**30, address="192.168.7.3", route="relay", link_speed=117e6)
+JOB = RecentJob(id="a", name="sft.py", machine="pc", end_time=NOW, seconds=1080, exit_code=0, speedup="1.4 times")
+IDLE = JobStatus(state="not started")
+
+
+def heard(age=0.0, **fields):
+    return ParsedHeartbeat(own_header(""), MachineReport(description=REMOTE, **fields), age)
+
+
+def pool(job=IDLE, own_name="pc", **reports):
+    machines = {
+        "pc": Sighting(time=NOW, version="0.1.0", description=DESKTOP),
+        "laptop": Sighting(time=NOW - 120, version="0.1.0", description=REMOTE.replace(device="M3")),
+        "vm": None,
+    }
+    return describe_pool(
+        job, reports, PoolSummary(time=NOW, server="pc", machines=machines, jobs=(JOB,)), own_name, DESKTOP
+    )
+
+
+def rows(status):
+    return [(machine.name, machine.state, machine.device, machine.seconds_since_seen) for machine in status.machines]
+
+
+def test_idle_pool_lists_this_machine_first_and_remembers_those_offline():
+    status = pool()
+    assert rows(status) == [
+        ("pc", "server", "RTX 4070", 0),
+        ("laptop", "offline", "M3", 120),
+        ("vm", "offline", None, None),
+    ]
+    text = " ".join(str(status).split())
+    assert all(part in text for part in ("pc (this)", "12 GiB", "0.1.0", "192.168.7.3", "relay", "sft.py", "1.4 times"))
+    assert json.loads(json.dumps(status.as_json()))["recent_jobs"][0]["outcome"] == "finished"
+    assert rows(pool(own_name="vm"))[0] == ("vm", "offline", "RTX 4070", None)
+
+
+def test_state_comes_from_the_job_unless_the_node_has_failed():
+    status = pool(summarize(), vm=heard(state="starting"), laptop=heard(state="failed", error="No module \x1b[2J"))
+    assert [machine.state for machine in status.machines] == ["training", "failed", "training"]
+    assert "laptop failed: No module \\x1b[2J" in str(status)
+
+
+def test_silent_revoked_and_other_versions():
+    other = ParsedHeartbeat(Header(release="9.0", protocol=1, node="vm"), None, 0.0)
+    status = pool(laptop=heard(age=30), revoked=heard(age=30), vm=other)
+    assert rows(status)[1:] == [("laptop", "offline", "L4", 30), ("vm", "another version", None, 0)]
+    assert status.machines[2].version == "9.0"
+
+
+@pytest.mark.parametrize(
+    ("build", "visible", "device", "gibibytes"),
+    [
+        ("", "0,1,2", "2 x RTX 3060, L4", 48),
+        ("cu130", "GPU-c", "L4", 24),
+        ("", "", "CPU", None),
+        ("cpu", "0", "CPU", None),
+    ],
+)
+def test_device_is_the_one_that_a_script_would_use(tmp_path, monkeypatch, build, visible, device, gibibytes):
+    listing = "0, GPU-a, NVIDIA GeForce RTX 3060, 12288\n1, GPU-b, RTX 3060, 12288\n2, GPU-c1, NVIDIA L4, 24576"
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho '{listing}'\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    monkeypatch.setattr(platform, "system", lambda: "Linux")
+    monkeypatch.setattr(description, "_torch_build", lambda: build)
+    hardware = description.describe_hardware()
+    assert hardware.device == device
+    assert gibibytes is None or hardware.memory == gibibytes * 2**30
+
+
+def test_history_is_bounded_and_a_damaged_one_stays(tmp_path):
+    for number in [*range(30), 29]:
+        add_to_history(tmp_path, JOB.replace(id=str(number)))
+    assert [job.id for job in read_history(tmp_path)] == [str(number) for number in range(30 - MAX_JOBS, 30)]
+    (tmp_path / "history.json").write_text("{")
+    add_to_history(tmp_path, JOB)
+    with pytest.raises(ConfigurationError, match="delete it"):
+        read_history(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [(f"uv run {__file__} --token x", "test_overview.py"), ("python -m my.train", "my.train"), ("sh --key a.py", "sh")],
+)
+def test_history_has_no_arguments(command, name):
+    assert job_name(command.split()) == name
+
+
+@pytest.mark.extended
+@pytest.mark.multi
+@pytest.mark.timeout(300)
+def test_every_machine_sees_the_pool_and_a_launcher_finds_out_why_a_node_fails(tmp_path):
+    def status(name):
+        return json.loads(machines.run(name, "status", "--json").output)
+
+    script = (
+        "import os, time\nif 'GEARTRAIN_MAIN' not in os.environ:\n  print('on the laptop')\n  import missing_package\n"
+        "while not os.path.exists('stop'):\n  time.sleep(0.02)\nraise SystemExit(3)"
+    )
+    with Machines(tmp_path) as machines:
+        join = machines.add("desktop", "laptop", "--address", "127.0.0.1:0")
+        (machines.folder("desktop") / "script.py").write_text(script)
+        run = machines.start("desktop", "run", "script.py")
+        join.wait_for("missing_package")
+        (machines.folder("desktop") / "stop").touch()
+        run.wait(3)
+        join.wait_for("has ended")
+        wait_until(lambda: "on the laptop" in machines.run("desktop", "logs", "laptop").output)
+        assert "--launch" in machines.run("laptop", "logs", "laptop", code=2).output
+
+        wait_until((tmp_path / "desktop-pool/server/machines.json").exists)
+        join.process.kill()
+        for name in ("laptop", "desktop"):
+            seen = wait_until(lambda name=name: (current := status(name))["recent_jobs"] and current)
+            assert [(job["name"], job["outcome"]) for job in seen["recent_jobs"]] == [("script.py", "failed (3)")]
+            laptop, desktop = sorted(seen["machines"], key=lambda machine: machine["name"] != "laptop")
+            assert (laptop["state"], laptop["address"], desktop["state"]) == ("offline", "127.0.0.1", "server")
+            assert laptop["seconds_since_seen"] > 0 and laptop["device"] == desktop["device"]
+            assert laptop["is_this_machine"] == (name == "laptop")
